@@ -64,8 +64,10 @@ install_directories() {
     install -d -m 755 "$doc_dir"
     install -m 644 "$here"/config/*.toml "$doc_dir/"
     [[ ! -e $here/../docs/install.md ]] || install -m 644 "$here/../docs/install.md" "$doc_dir/"
+    # The scheduler's unit needs this file. While it is empty, the cluster refuses secrets.
+    touch "$config_dir/scheduler/secrets.key"
     # Also a key that was copied here carelessly is for root only.
-    find "$config_dir" -name key.pem -exec chmod 600 {} +
+    find "$config_dir" \( -name key.pem -o -name secrets.key \) -exec chmod 600 {} +
     say directories "$config_dir for configuration and keys, examples in $doc_dir"
 }
 

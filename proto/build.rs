@@ -3,7 +3,7 @@
 use prost::Message;
 use std::path::PathBuf;
 
-const FILES: [&str; 8] = [
+const FILES: &[&str] = &[
     "dray/v1/spec.proto",
     "dray/v1/resources.proto",
     "dray/v1/api.proto",
@@ -11,6 +11,7 @@ const FILES: [&str; 8] = [
     "dray/v1/peer.proto",
     "dray/v1/places.proto",
     "dray/v1/raft.proto",
+    "dray/v1/secrets.proto",
     "dray/v1/errors.proto",
 ];
 

@@ -2,8 +2,8 @@
 
 use crate::cmd::{
     apply, checkpoint, cluster, completion, cordon, debug, delete, describe, drain, exec, explain, get,
-    image, local, logs, migrate, port_forward, proxy, rebalance, restart, rollout, run, scale, version,
-    volume,
+    image, local, logs, migrate, port_forward, proxy, rebalance, restart, rollout, run, scale, secret,
+    version, volume,
 };
 use crate::connection::Connection;
 use clap::{Parser, Subcommand};
@@ -89,6 +89,10 @@ pub(crate) enum Command {
     Image(image::Args),
     /// Back volumes up, restore them, and give tasks other ones
     Volume(volume::Args),
+    /// Store passwords and keys for containers, encrypted
+    Secret(secret::Args),
+    /// Store settings and small files for containers
+    Config(secret::Args),
     /// Show the status of the cluster, or make certificates for a new one
     Cluster(cluster::Args),
     /// Collect information about the cluster for somebody who helps you

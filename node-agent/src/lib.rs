@@ -23,6 +23,7 @@
 //! probe       asks containers whether they work
 //! checkpoint  the checkpoints' files: their format, and which of them this node keeps
 //! images      which container images this node keeps
+//! secrets     gives containers their secrets and configurations
 //! volumes     removes volumes, and keeps second copies of them
 //! names       answers containers that ask for names
 //! places      finds out where the addresses are that containers here want to reach
@@ -57,6 +58,7 @@ mod places;
 mod probe;
 mod reach;
 mod receive;
+mod secrets;
 mod send;
 mod serve;
 pub mod telemetry;
@@ -102,6 +104,8 @@ pub struct Options {
 /// The configuration is wrong, or the machine lacks something vital.
 pub fn run(options: &Options) -> Result<()> {
     let config = Config::load(&options.config)?;
+    // A core dump would hold secrets, and memory of the tasks that have moved.
+    nix::sys::prctl::set_dumpable(false).context("forbid core dumps")?;
     dray_proto::tls::install_crypto();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -129,6 +133,7 @@ async fn serve(config: Config) -> Result<()> {
     tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "start");
     let turns = Turns::default();
     let examiner = Examiner::new(&machine, &node, &turns);
+    let updating = life.secrets.clone().keep(node.clone());
     let parts = Parts { source: source.clone(), life, target: target.clone(), turns: turns.clone() };
     let task = Node::restore(parts, ends, &contact).await?;
     checkpoint::find(&checkpoints).await?;
@@ -169,6 +174,7 @@ async fn serve(config: Config) -> Result<()> {
         () = leader::extend_leases(follower) => Ok(()),
         () = images::keep(images) => Ok(()),
         () = examining => Ok(()),
+        () = updating => Ok(()),
         () = checkpoint::keep(checkpoints) => Ok(()),
         () = volumes.keep() => Ok(()),
         ended = terminated() => ended,

@@ -14,10 +14,14 @@ use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+/// The file with the key by which schedulers encrypt secrets. The authority and every scheduler have the same one.
+pub const SECRETS_KEY_FILE: &str = "secrets.key";
+
 /// A CA that can sign.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
+    dir: PathBuf,
 }
 
 /// Whom a certificate is for.
@@ -115,7 +119,7 @@ impl Authority {
         let issuer = KeyPair::from_pem(&key)
             .and_then(|key| Issuer::from_ca_cert_pem(&certificate, key))
             .map_err(|cause| AuthorityError::Sign { name: file.display().to_string(), cause })?;
-        Ok(Self { issuer, certificate })
+        Ok(Self { issuer, certificate, dir: dir.to_owned() })
     }
 
     fn create(dir: &Path) -> Result<Self, AuthorityError> {
@@ -129,10 +133,10 @@ impl Authority {
         make_private_dir(dir)?;
         write(&key_file(dir), key.serialize_pem().as_bytes(), 0o600)?;
         write(&certificate_file(dir), certificate.as_bytes(), 0o644)?;
-        Ok(Self { issuer: Issuer::new(params, key), certificate })
+        Ok(Self { issuer: Issuer::new(params, key), certificate, dir: dir.to_owned() })
     }
 
-    /// Puts `ca.pem`, `cert.pem` and `key.pem` into a directory that has no certificate.
+    /// Puts `ca.pem`, `cert.pem` and `key.pem` into a directory that has no certificate. A scheduler gets [`SECRETS_KEY_FILE`], too.
     pub fn issue(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
         if dir.join("cert.pem").exists() {
             return Err(AuthorityError::Exists(dir.to_owned()));
@@ -141,6 +145,7 @@ impl Authority {
         make_private_dir(dir)?;
         write(&dir.join("ca.pem"), &ca, 0o644)?;
         write(&dir.join("key.pem"), &key, 0o600)?;
+        self.share_secrets_key(holder, dir)?;
         write(&dir.join("cert.pem"), &cert, 0o644)
     }
 
@@ -164,9 +169,32 @@ impl Authority {
     /// As [`Authority::issue`], but a directory that has a certificate keeps it.
     pub fn ensure_issued(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
         match self.issue(holder, dir) {
-            Err(AuthorityError::Exists(_)) => Ok(()),
+            Err(AuthorityError::Exists(_)) => self.share_secrets_key(holder, dir),
             issued => issued,
         }
+    }
+
+    /// The key by which schedulers encrypt secrets: 32 random bytes, in hexadecimal. It is made if the authority has none.
+    pub fn ensure_secrets_key(&self) -> Result<String, AuthorityError> {
+        let file = self.dir.join(SECRETS_KEY_FILE);
+        if !file.exists() {
+            let failed = |_| AuthorityError::Write {
+                path: file.clone(),
+                cause: std::io::Error::other("no random numbers"),
+            };
+            let key: [u8; 32] =
+                ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(failed)?.expose();
+            write(&file, key.map(|byte| format!("{byte:02x}")).concat().as_bytes(), 0o600)?;
+        }
+        read(&file)
+    }
+
+    fn share_secrets_key(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
+        let file = dir.join(SECRETS_KEY_FILE);
+        if !matches!(holder.peer, Peer::Scheduler(_)) || file.exists() {
+            return Ok(());
+        }
+        write(&file, self.ensure_secrets_key()?.as_bytes(), 0o600)
     }
 }
 
@@ -202,7 +230,9 @@ fn write(file: &Path, text: &[u8], mode: u32) -> Result<(), AuthorityError> {
     let written = || -> std::io::Result<()> {
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(mode);
-        options.open(&fresh)?.write_all(text)?;
+        let mut open = options.open(&fresh)?;
+        open.write_all(text)?;
+        open.sync_data()?;
         fs::rename(&fresh, file)
     };
     written().map_err(|cause| AuthorityError::Write { path: file.to_owned(), cause })

@@ -14,7 +14,8 @@
 /// 1. It is told where every task of the cluster is, and asks all other nodes when there is no leader.
 /// 2. It asks where a task is when somebody on its node wants to reach it.
 /// 3. It keeps volumes that outlive their tasks. It asks tasks whether they are ready, and says so.
-pub const AGENT_PROTOCOL: u32 = 3;
+/// 4. It gives containers their secrets, pulls images, and runs tasks with several containers.
+pub const AGENT_PROTOCOL: u32 = 4;
 
 pub mod accept;
 pub mod authority;

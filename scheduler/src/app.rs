@@ -11,8 +11,10 @@ use crate::raft::transport::Transport;
 use crate::server::Services;
 use crate::telemetry::raft_logger;
 use crate::transfers::{self, Transfers};
+use crate::vault::Vault;
 use crate::{herald, leader, timing, upgrade};
 use anyhow::{Context, Result};
+use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::connect::Whom;
 use dray_proto::tls::{Credentials, Peer};
 use scheduler_core::{Replica, replica};
@@ -35,11 +37,12 @@ const GRACE: Duration = Duration::from_secs(1);
 /// It can't start, or it can't go on.
 pub async fn run(config: Config, links: &Handle) -> Result<()> {
     let credentials = Credentials::load(&config.tls)?;
+    let vault = Vault::load(&config.tls.key.with_file_name(SECRETS_KEY_FILE))?;
     let liveness = config.timing.liveness();
     let voters = on(links, || voters(&config, &credentials))?;
     timing::check(&voters, liveness).await?;
     let (handle, failure) = on(links, || start_replica(&config, &voters))?;
-    let cluster = Cluster::new(config.id, handle, voters, config.level_max, liveness);
+    let cluster = Cluster::new(config.id, handle, voters, config.level_max, liveness).with_vault(vault);
     let contacts = Contacts::new(liveness);
     let (stop, _) = watch::channel(false);
     let transfers = Transfers::default();

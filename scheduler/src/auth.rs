@@ -6,6 +6,7 @@
 //! | the user's API | yes | no | no |
 //! | AgentSession | no | each for itself | no |
 //! | Places | no | yes | no |
+//! | NodeSecrets | no | what its tasks use | no |
 //! | Raft | no | no | voters |
 
 use dray_model::NodeName;

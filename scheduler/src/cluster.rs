@@ -6,6 +6,7 @@
 //! under its request id, which makes the second do nothing if the first did.
 
 use crate::raft::host::{Applied, Handle, NotServed};
+use crate::vault::Vault;
 use dray_proto::status::{details, leader_hint};
 use dray_proto::v1::raft_client::RaftClient;
 use dray_proto::v1::{ProposeRequest, ReadIndexRequest, SchedulerStatus, StandingRequest};
@@ -56,6 +57,7 @@ pub struct Cluster {
     /// The highest level that this scheduler goes along with.
     knows: Level,
     timing: Timing,
+    vault: Vault,
     /// Makes request ids; unique with the id and the time of the start.
     serial: Arc<AtomicU64>,
 }
@@ -176,8 +178,20 @@ impl Cluster {
             id,
             knows,
             timing,
+            vault: Vault::default(),
             serial: Arc::new(AtomicU64::new(serial)),
         }
+    }
+
+    /// Gives the scheduler the key of the secrets in the state.
+    #[must_use]
+    pub fn with_vault(self, vault: Vault) -> Cluster {
+        Cluster { vault, ..self }
+    }
+
+    /// Encrypts and decrypts the secrets in the state.
+    pub fn vault(&self) -> &Vault {
+        &self.vault
     }
 
     /// This scheduler's replica.
@@ -216,6 +230,7 @@ impl Cluster {
             level: self.knows.number(),
             lease_ms: self.timing.lease_ms,
             loss_ms: self.timing.loss_ms,
+            secrets_key_id: self.vault.key_id(),
         }
     }
 

@@ -26,6 +26,7 @@
 //! agents      channels to the nodes' agents
 //! cluster     reads and changes the replicated state, wherever the leader is
 //! raft        one voter: its log on disk, its thread, its links to the others
+//! vault       encrypts and decrypts the values of secrets
 //! auth        who may call what
 //! clock       the time of day
 //! config      the configuration file
@@ -53,3 +54,4 @@ pub mod telemetry;
 pub mod timing;
 pub mod transfers;
 pub mod upgrade;
+pub mod vault;

@@ -4,6 +4,7 @@ use anyhow::Context as _;
 use clap::Parser;
 use dray_scheduler::config::Config;
 use dray_scheduler::{app, telemetry};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::path::PathBuf;
 use tokio::runtime::{Builder, Runtime};
 
@@ -23,6 +24,8 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     telemetry::install();
     dray_proto::tls::install_crypto();
+    // A core dump would hold the key of all secrets.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable).context("forbid core dumps")?;
     let config = Config::load(&args.config)?;
     let links = Builder::new_multi_thread()
         .worker_threads(LINK_THREADS)

@@ -19,6 +19,7 @@ const FIRST_LEVEL: Duration = Duration::from_secs(2);
 /// What an agent must know of its protocol once the cluster is at a level.
 pub fn agent_protocol(level: Level) -> u32 {
     match level {
+        level if level >= Level::SECRETS => 4,
         level if level >= Level::VOLUMES => 3,
         level if level >= Level::COUNCIL => 2,
         _ => 1,

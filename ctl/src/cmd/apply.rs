@@ -4,16 +4,16 @@
 //! It changes something only if all of them are right.
 
 use super::waiting::{Wanted, until_ready};
-use super::{dry_suffix, request_id, style};
+use super::{dry_suffix, request_id, secret, style};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Refusal};
-use crate::manifest::{self, Document, Problem, Problems, Status};
+use crate::manifest::{self, Document, Manifests, Problem, Problems, SecretDocument, Status};
 use crate::object::Object;
 use crate::output::{Format, Out, diff, word};
 use dray_proto::status::details;
 use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse};
+use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutMode};
 use std::process::ExitCode;
 use tonic::Code;
 
@@ -64,13 +64,14 @@ pub(crate) struct DiffArgs {
 
 /// Runs `apply`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let documents = manifest::load(&args.files)?;
+    let Manifests { workloads: documents, secrets } = manifest::load(&args.files)?;
     let client = Client::new(connection)?;
     let mut responses = Vec::new();
     // One document alone is checked and applied by the same request.
-    if args.dry_run || documents.len() > 1 {
-        responses = check(&client, &documents).await?;
+    if args.dry_run || documents.len() + secrets.len() > 1 {
+        responses = check(&client, &documents, &secrets).await?;
     }
+    let mut objects = store(args, &client, &secrets, out).await?;
     if args.dry_run {
         for response in &responses {
             report(args, response, out)?;
@@ -79,8 +80,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         responses = apply(args, &client, &documents, out).await?;
     }
     if !args.output.is_for_people() {
-        let objects: Vec<_> =
-            responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload).collect();
+        objects.extend(responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload));
         out.objects(&objects, style(args.output), objects.len() == 1)?;
     }
     if args.wait && !args.dry_run {
@@ -109,21 +109,43 @@ pub(crate) async fn diff(
 
 /// Prints the changes that manifests would make. Returns whether there are any.
 async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> anyhow::Result<bool> {
-    let mut documents = manifest::load(&args.files)?;
+    let Manifests { workloads: mut documents, secrets } = manifest::load(&args.files)?;
     // Also a manifest that is out of date can be compared.
     documents.iter_mut().for_each(|document| document.status = Status::default());
-    let responses = check(&Client::new(connection)?, &documents).await?;
+    let client = Client::new(connection)?;
+    let responses = check(&client, &documents, &secrets).await?;
+    let mut differs = false;
+    for document in &secrets {
+        let response = secret::put(&client, document, PutMode::Replace, true).await?;
+        if response.change() != wire::Change::Unchanged {
+            secret::report(&document.id, &response, true, out)?;
+            differs = true;
+        }
+    }
     for response in &responses {
         show_diff(response, out)?;
     }
-    Ok(responses.iter().any(|response| response.change() != wire::Change::Unchanged))
+    Ok(differs || responses.iter().any(|response| response.change() != wire::Change::Unchanged))
 }
 
 /// Lets a scheduler check every document. The error has all problems.
-async fn check(client: &Client, documents: &[Document]) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
+async fn check(
+    client: &Client,
+    documents: &[Document],
+    secrets: &[SecretDocument],
+) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
+    let mut assumed = Vec::new();
+    for document in secrets {
+        assumed.extend(secret::put(client, document, PutMode::Replace, true).await?.secret);
+    }
     let (mut responses, mut found) = (Vec::new(), Vec::new());
     for document in documents {
-        match apply_one(client, document, true).await {
+        let rehearsal = ApplyWorkloadRequest {
+            validate_only: true,
+            assumed_secrets: assumed.clone(),
+            ..request(document)
+        };
+        match send(client, rehearsal).await {
             Ok(response) => responses.push(response),
             Err(error) => match problems(document, &error) {
                 Some(problems) => found.extend(problems),
@@ -132,6 +154,24 @@ async fn check(client: &Client, documents: &[Document]) -> anyhow::Result<Vec<Ap
         }
     }
     if found.is_empty() { Ok(responses) } else { Err(Problems(found).into()) }
+}
+
+/// Stores the secrets and configurations. They come before the workloads that use them.
+async fn store(
+    args: &Args,
+    client: &Client,
+    secrets: &[SecretDocument],
+    out: &mut Out,
+) -> anyhow::Result<Vec<Object>> {
+    let mut stored = Vec::new();
+    for document in secrets {
+        let response = secret::put(client, document, PutMode::Replace, args.dry_run).await?;
+        if args.output.is_for_people() {
+            secret::report(&document.id, &response, args.dry_run, out)?;
+        }
+        stored.extend(response.secret.map(Object::from));
+    }
+    Ok(stored)
 }
 
 /// Applies the documents one after the other, and prints each result at once.
@@ -143,28 +183,26 @@ async fn apply(
 ) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
     let mut responses = Vec::new();
     for document in documents {
-        let response =
-            apply_one(client, document, false).await.map_err(|error| explained(document, error))?;
+        let response = send(client, request(document)).await.map_err(|error| explained(document, error))?;
         report(args, &response, out)?;
         responses.push(response);
     }
     Ok(responses)
 }
 
-async fn apply_one(
-    client: &Client,
-    document: &Document,
-    validate_only: bool,
-) -> Result<ApplyWorkloadResponse, CallError> {
+fn request(document: &Document) -> ApplyWorkloadRequest {
     let manifest = &document.manifest;
-    let request = ApplyWorkloadRequest {
+    ApplyWorkloadRequest {
         name: manifest.metadata.name.clone(),
         labels: manifest.metadata.labels.clone(),
         spec: Some(manifest.spec.0.clone().into()),
         etag: document.status.etag.clone(),
         request_id: request_id(),
-        validate_only,
-    };
+        ..Default::default()
+    }
+}
+
+async fn send(client: &Client, request: ApplyWorkloadRequest) -> Result<ApplyWorkloadResponse, CallError> {
     client.call(async |channel| WorkloadsClient::new(channel).apply(request.clone()).await).await
 }
 

@@ -80,6 +80,7 @@ impl HolderArgs {
 pub(crate) fn init(args: &InitArgs, out: &mut Out) -> anyhow::Result<ExitCode> {
     let dir = &args.place.dir;
     let authority = Authority::ensure(&dir.join("ca"))?;
+    authority.ensure_secrets_key()?;
     let admin = Holder { peer: Peer::User("admin".to_owned()), addresses: Vec::new() };
     authority.ensure_issued(&admin, &place_of(&admin.peer, dir))?;
     out.line(format!("the cluster's certificate authority is in {}", dir.display()))?;

@@ -8,6 +8,7 @@ use crate::manifest;
 use crate::object::{self, Deletion, Kind, Target};
 use crate::output::Out;
 use crate::output::progress::Waiting;
+use dray_model::secret::SecretId;
 use dray_proto::v1::{Task, TaskPhase};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub(crate) struct Args {
     /// The workloads; or another kind of object, and names
     #[arg(required_unless_present = "files", conflicts_with = "files", value_name = "[KIND] NAME")]
     target: Vec<String>,
-    /// Delete the workloads of these manifests
+    /// Delete the workloads, secrets and configurations of these manifests
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
     /// Wait until the deleted objects no longer exist
@@ -60,7 +61,7 @@ pub(crate) struct Args {
 
 /// Runs `delete`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let target = target(args)?;
+    let (target, secrets) = targets(args)?;
     let client = Client::new(connection)?;
     let how = How {
         dry_run: args.dry_run,
@@ -68,7 +69,22 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         volumes: args.volumes,
         ignore_not_found: args.ignore_not_found,
     };
-    let (deleted, code) = all(&client, &target, how, out).await?;
+    let (deleted, mut code) = all(&client, &target, how, out).await?;
+    for SecretId { kind, name } in secrets {
+        // After a dry run the workloads still use their secrets, so the schedulers would refuse.
+        if args.dry_run {
+            out.line(format_args!(
+                "{kind}/{name} deleted, unless another workload uses it{}",
+                dry_suffix(true)
+            ))?;
+            continue;
+        }
+        let (_, ended) =
+            all(&client, &Target { kind: Kind::of_secret(kind), names: vec![name] }, how, out).await?;
+        if ended != ExitCode::SUCCESS {
+            code = ended;
+        }
+    }
     if args.wait && !args.dry_run {
         within(&client, "deleting", out, async |out| until_gone(&client, &deleted, out).await).await?;
     }
@@ -139,11 +155,13 @@ pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Resul
     Ok(())
 }
 
-fn target(args: &Args) -> anyhow::Result<Target> {
+/// What to delete first, and the secrets of the manifests.
+fn targets(args: &Args) -> anyhow::Result<(Target, Vec<SecretId>)> {
     if !args.files.is_empty() {
         let documents = manifest::load(&args.files)?;
-        let names = documents.into_iter().map(|document| document.manifest.metadata.name).collect();
-        return Ok(Target { kind: Kind::Workload, names });
+        let names = documents.workloads.into_iter().map(|document| document.manifest.metadata.name).collect();
+        let secrets = documents.secrets.into_iter().map(|secret| secret.id).collect();
+        return Ok((Target { kind: Kind::Workload, names }, secrets));
     }
     let target = Target::parse_of(Kind::Workload, &args.target)?;
     if args.force && target.kind != Kind::Node {
@@ -152,7 +170,7 @@ fn target(args: &Args) -> anyhow::Result<Target> {
     if args.volumes && target.kind != Kind::Workload {
         return Err(Usage("--volumes is for workloads".into()).into());
     }
-    Ok(target)
+    Ok((target, Vec::new()))
 }
 
 /// Which lost node keeps a workload from being deleted.

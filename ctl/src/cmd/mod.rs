@@ -28,6 +28,7 @@ pub(crate) mod restart;
 pub(crate) mod rollout;
 pub(crate) mod run;
 pub(crate) mod scale;
+pub(crate) mod secret;
 pub(crate) mod version;
 pub(crate) mod volume;
 mod waiting;
@@ -39,6 +40,7 @@ use crate::object::{Kind, Target};
 use crate::output::text::now_ms;
 use crate::output::{Format, Out, Style};
 use anyhow::Context;
+use dray_model::secret::Kind::{Config, Secret};
 use std::process::ExitCode;
 
 /// The exit code after Ctrl-C, as shells have it.
@@ -71,6 +73,8 @@ pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
         Command::Rebalance(args) => rebalance::run(&args, &Client::new(connection)?, out).await,
         Command::Image(args) => image::run(&args, &Client::new(connection)?, out).await,
         Command::Volume(args) => volume::run(&args, &Client::new(connection)?, out).await,
+        Command::Secret(args) => secret::run(Secret, &args, &Client::new(connection)?, out).await,
+        Command::Config(args) => secret::run(Config, &args, &Client::new(connection)?, out).await,
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
         Command::Debug(args) => debug::run(&args, connection, out).await,
         Command::Local(args) => local::run(&args, out).await,

@@ -224,7 +224,7 @@ fn variable(text: &str) -> anyhow::Result<wire::EnvVar> {
         Some((name, value)) => (name, value.to_owned()),
         None => (text, std::env::var(text).with_context(|| format!("there is no variable {text} here"))?),
     };
-    Ok(wire::EnvVar { name: name.into(), value })
+    Ok(wire::EnvVar { name: name.into(), value, source: None })
 }
 
 /// A new name that says which image it is.
@@ -262,7 +262,10 @@ mod tests {
 
     #[test]
     fn a_variable_has_a_value_or_is_taken_from_here() {
-        assert_eq!(variable("A=b=c").unwrap(), wire::EnvVar { name: "A".into(), value: "b=c".into() });
+        assert_eq!(
+            variable("A=b=c").unwrap(),
+            wire::EnvVar { name: "A".into(), value: "b=c".into(), source: None }
+        );
         assert_eq!(variable("PATH").unwrap().value, std::env::var("PATH").unwrap());
         assert!(variable("NO_SUCH_VARIABLE").unwrap_err().to_string().contains("NO_SUCH_VARIABLE"));
     }

@@ -11,18 +11,22 @@ mod health;
 mod index;
 mod parse;
 mod problem;
+mod secret;
 mod source;
+mod sources;
 mod spec;
 mod suggest;
 mod types;
 
 pub(crate) use parse::Status;
 pub(crate) use problem::{Problem, Problems};
+pub(crate) use secret::SecretDocument;
 pub(crate) use spec::Spec;
 pub(crate) use types::{API_VERSION, Manifest};
 
 use dray_model::validate::{schedule_violations, violations};
 use index::Index;
+use parse::Parsed;
 use source::Source;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,32 +49,49 @@ impl Document {
     }
 }
 
+/// All documents of a command.
+#[derive(Debug, Default)]
+pub(crate) struct Manifests {
+    /// The workloads, in the order of their documents.
+    pub(crate) workloads: Vec<Document>,
+    /// The secrets and configurations.
+    pub(crate) secrets: Vec<SecretDocument>,
+}
+
 /// Reads and checks all manifests that `-f` names.
-pub(crate) fn load(files: &[String]) -> Result<Vec<Document>, Problems> {
+pub(crate) fn load(files: &[String]) -> Result<Manifests, Problems> {
     let (sources, mut problems) = source::read(files);
-    let mut documents = Vec::new();
+    let mut all = Manifests::default();
     for source in sources {
-        match parse::documents(&Arc::new(source)) {
-            Ok(found) => {
-                for document in found {
-                    match document {
-                        Ok(document) => {
-                            problems.extend(check(&document));
-                            documents.push(document);
-                        }
-                        Err(problem) => problems.push(problem),
-                    }
-                }
-            }
-            Err(problem) => problems.push(problem),
-        }
+        problems.extend(all.add(&Arc::new(source)));
     }
-    problems.extend(duplicates(&documents));
-    if documents.is_empty() && problems.is_empty() {
+    problems.extend(duplicates(&all.workloads));
+    if all.workloads.is_empty() && all.secrets.is_empty() && problems.is_empty() {
         let names: Vec<&str> = files.iter().map(|name| source::shown(name)).collect();
         problems.push(Problem::of(&names.join(", "), "holds no document; nothing to do"));
     }
-    if problems.is_empty() { Ok(documents) } else { Err(Problems(problems)) }
+    if problems.is_empty() { Ok(all) } else { Err(Problems(problems)) }
+}
+
+impl Manifests {
+    /// Adds the documents of a file, and returns what is wrong with them.
+    fn add(&mut self, source: &Arc<Source>) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(problem)]) {
+            match document {
+                Ok(Parsed::Workload(document)) => {
+                    problems.extend(check(&document));
+                    self.workloads.push(*document);
+                }
+                Ok(Parsed::Secret(secret)) if self.secrets.iter().any(|other| other.id == secret.id) => {
+                    problems.push(Problem::of(&source.name, &format!("{} was described already", secret.id)));
+                }
+                Ok(Parsed::Secret(secret)) => self.secrets.push(secret),
+                Err(problem) => problems.push(problem),
+            }
+        }
+        problems
+    }
 }
 
 /// Checks the meaning of a document.

@@ -5,26 +5,56 @@ use super::index::{self, Index};
 use super::problem::{Place, Problem};
 use super::source::Source;
 use super::types::{ManifestKind, Metadata};
-use super::{Document, Manifest, Spec, suggest};
+use super::{Document, Manifest, SecretDocument, Spec, secret, suggest};
+use dray_model::secret::Kind;
+use dray_model::validate::Violation;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_saphyr::{Error, MessageFormatter, UserMessageFormatter};
 use std::sync::Arc;
 
+/// A document of any kind.
+pub(super) enum Parsed {
+    Workload(Box<Document>),
+    Secret(SecretDocument),
+}
+
 /// The documents of a file in their order, without empty ones. Fails if the file isn't
 /// YAML.
-pub(super) fn documents(source: &Arc<Source>) -> Result<Vec<Result<Document, Problem>>, Problem> {
+pub(super) fn documents(source: &Arc<Source>) -> Result<Vec<Result<Parsed, Problem>>, Problem> {
     let indices = index::documents(source)?;
     Ok(indices.into_iter().filter(|index| !index.is_empty()).map(|index| document(source, index)).collect())
 }
 
-fn document(source: &Arc<Source>, index: Index) -> Result<Document, Problem> {
+fn document(source: &Arc<Source>, index: Index) -> Result<Parsed, Problem> {
     // Blank lines in place of what precedes keep the line numbers right.
     let text = "\n".repeat(index.line - 1) + &source.text[index.bytes.clone()];
-    let written: Written = serde_saphyr::from_str_with_options(&text, options())
-        .map_err(|error| explain(source, &index, &error))?;
-    let Written { api_version, kind, metadata, spec, status } = written;
+    let explained = |error| explain(source, &index, &error);
+    // What is wrong with a document of no known kind is said as for a workload.
+    let kind = match read::<Head>(&text).map(|head| head.kind) {
+        Ok(ManifestKind::Secret) => Some(Kind::Secret),
+        Ok(ManifestKind::Config) => Some(Kind::Config),
+        Ok(ManifestKind::Workload) | Err(_) => None,
+    };
+    if let Some(kind) = kind {
+        let checked = read::<secret::Written>(&text).map_err(explained)?.check(kind);
+        let problem =
+            |wrong: Violation| Problem::at(source, index.place(&wrong.field), &wrong.field, &wrong.problem);
+        return checked.map(Parsed::Secret).map_err(problem);
+    }
+    let Written { api_version, kind, metadata, spec, status } = read(&text).map_err(explained)?;
     let manifest = Manifest { api_version, kind, metadata, spec };
-    Ok(Document { manifest, status, source: Arc::clone(source), index })
+    Ok(Parsed::Workload(Box::new(Document { manifest, status, source: Arc::clone(source), index })))
+}
+
+fn read<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
+    serde_saphyr::from_str_with_options(text, options())
+}
+
+/// The field that says how to read the rest of a document.
+#[derive(Deserialize)]
+struct Head {
+    kind: ManifestKind,
 }
 
 /// A manifest that a person has written, or `get -o yaml`. The latter has a status, too: it says what was read.

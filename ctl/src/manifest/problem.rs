@@ -35,7 +35,10 @@ impl Problem {
             at: format!("{}:{}:{}", source.name, place.line, place.column),
             field: field.into(),
             problem: problem.into(),
-            snippet: source.line(place.line).map(|line| snippet(line, place)),
+            snippet: source
+                .line(place.line)
+                .filter(|_| !source.may_hold_secret())
+                .map(|line| snippet(line, place)),
         }
     }
 }

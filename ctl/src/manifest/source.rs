@@ -29,6 +29,15 @@ impl Source {
         rest.is_empty() || rest.starts_with('#')
     }
 
+    /// Whether the text looks as if it had a document of the kind `Secret`, also if it isn't YAML. Messages quote no line of it.
+    pub(super) fn may_hold_secret(&self) -> bool {
+        self.text
+            .to_ascii_lowercase()
+            .split("kind")
+            .skip(1)
+            .any(|rest| rest.trim_start_matches([':', ' ', '"', '\'']).starts_with("secret"))
+    }
+
     /// The line with this number, counted from one.
     pub(super) fn line(&self, number: usize) -> Option<&str> {
         self.text.lines().nth(number.checked_sub(1)?)

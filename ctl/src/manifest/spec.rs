@@ -4,7 +4,7 @@
 //! model's type by this description (`remote`), so nothing needs to be converted. The compiler reports a field or value that
 //! is missing here. The schedulers' log uses the model's own names, so a change of this file can't change the log.
 
-use super::health;
+use super::{health, sources};
 use dray_model::duration;
 use dray_model::health::{Health, Probe};
 use dray_model::ids::WorkloadName;
@@ -12,6 +12,7 @@ use dray_model::job::{self as job_policy, CronPolicy, JobPolicy};
 use dray_model::resources::{self, CpuMillis, MemoryBytes};
 use dray_model::spec::{self, Labels};
 use dray_model::update;
+use dray_model::{image, is_default, sandbox, secret};
 use dray_proto::convert::Invalid;
 use dray_proto::v1 as wire;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -52,7 +53,9 @@ macro_rules! list {
 }
 
 list!(containers, spec::Container, "Container");
-list!(env, spec::EnvVar, "EnvVar");
+list!(env, spec::EnvVar, "sources::variable");
+list!(files, secret::File, "sources::file");
+list!(tmpfs, sandbox::Tmpfs, "Tmpfs");
 list!(ports, spec::Port, "Port");
 list!(volumes, spec::VolumeMount, "VolumeMount");
 list!(host_paths, spec::HostPath, "HostPath");
@@ -128,6 +131,8 @@ struct Template {
     stop_grace: Duration,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     node_selector: Labels,
+    #[serde(default, skip_serializing_if = "is_default")]
+    share_processes: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -157,6 +162,22 @@ struct Container {
     health: Option<Health>,
     #[serde(default, with = "health::live", skip_serializing_if = "Option::is_none")]
     live: Option<Probe>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    init: bool,
+    #[serde(default, with = "PullPolicy", skip_serializing_if = "is_default")]
+    pull_policy: image::PullPolicy,
+    #[serde(default, skip_serializing_if = "is_default")]
+    stdin: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    tty: bool,
+    #[serde(default, with = "Limits", skip_serializing_if = "is_default")]
+    limits: sandbox::Limits,
+    #[serde(default, with = "tmpfs", skip_serializing_if = "is_default")]
+    tmpfs: Vec<sandbox::Tmpfs>,
+    #[serde(default, with = "Security", skip_serializing_if = "is_default")]
+    security: sandbox::Security,
+    #[serde(default, with = "files", skip_serializing_if = "is_default")]
+    files: Vec<secret::File>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -182,11 +203,41 @@ struct HostPath {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::EnvVar", deny_unknown_fields)]
-struct EnvVar {
-    name: String,
-    #[serde(default)]
-    value: String,
+#[serde(remote = "image::PullPolicy", rename_all = "camelCase")]
+enum PullPolicy {
+    IfMissing,
+    Always,
+    Never,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "sandbox::Limits", deny_unknown_fields, rename_all = "camelCase")]
+struct Limits {
+    #[serde(default, skip_serializing_if = "is_default")]
+    open_files: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    shared_memory: Option<MemoryBytes>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "sandbox::Tmpfs", deny_unknown_fields, rename_all = "camelCase")]
+struct Tmpfs {
+    mount_path: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    size: Option<MemoryBytes>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "sandbox::Security", deny_unknown_fields, rename_all = "camelCase")]
+struct Security {
+    #[serde(default, skip_serializing_if = "is_default")]
+    no_new_privileges: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    read_only_root: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    add_capabilities: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    drop_capabilities: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -426,6 +477,22 @@ mod tests {
         }
     }
 
+    fn security() -> sandbox::Security {
+        let (add_capabilities, drop_capabilities) = (vec!["CHOWN".into()], vec!["ALL".into()]);
+        sandbox::Security {
+            no_new_privileges: true,
+            read_only_root: true,
+            add_capabilities,
+            drop_capabilities,
+        }
+    }
+
+    fn file() -> secret::File {
+        let (source, on_change) =
+            (secret::Source::new(secret::Kind::Config, "site"), secret::OnChange::Update);
+        secret::File { path: "/etc/site".into(), source, mode: 0o440, uid: 1, gid: 2, on_change }
+    }
+
     fn container() -> spec::Container {
         let amounts = |pids| resources::Quantities {
             cpu: Some(CpuMillis(1500)),
@@ -437,7 +504,22 @@ mod tests {
             image: "redis:7".into(),
             command: vec!["redis-server".into()],
             args: vec!["--port".into(), "6379".into()],
-            env: vec![spec::EnvVar { name: "TZ".into(), value: "UTC".into() }],
+            env: vec![
+                spec::EnvVar { name: "TZ".into(), value: "UTC".into(), source: None },
+                spec::EnvVar {
+                    name: "A".into(),
+                    value: String::new(),
+                    source: Some(secret::Source::new(secret::Kind::Secret, "a/b")),
+                },
+            ],
+            init: true,
+            stdin: true,
+            tty: true,
+            pull_policy: image::PullPolicy::Always,
+            limits: sandbox::Limits { open_files: Some(99), shared_memory: Some(MemoryBytes(1 << 30)) },
+            tmpfs: vec![sandbox::Tmpfs { mount_path: "/run".into(), size: Some(MemoryBytes(1 << 20)) }],
+            security: security(),
+            files: vec![file()],
             ports: vec![spec::Port {
                 name: "dns".into(),
                 port: 53,
@@ -486,6 +568,7 @@ mod tests {
                 stop_signal: Some("INT".into()),
                 stop_grace: Duration::from_secs(5),
                 node_selector: Labels::from([("zone".into(), "a".into())]),
+                share_processes: true,
             },
             migration: spec::MigrationPolicy {
                 mode: spec::MigrationMode::PreCopy,

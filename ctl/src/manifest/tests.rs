@@ -31,7 +31,7 @@ fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Document
     let arguments: Vec<String> =
         arguments.iter().map(|name| dir.path().join(name).display().to_string()).collect();
     let shown = |problems: Problems| problems.to_string().replace(&format!("{}/", dir.path().display()), "");
-    load(&arguments).map_err(shown)
+    load(&arguments).map(|all| all.workloads).map_err(shown)
 }
 
 fn load_text(text: &str) -> Result<Vec<Document>, String> {
@@ -84,7 +84,11 @@ const REFUSED: &[(&str, &str, &str)] = &[
         "  kind: servce",
         "6:9: spec.kind: \"servce\" is not known; did you mean \"service\"?",
     ),
-    ("kind: Workload", "kind: Deployment", "2:7: kind: \"Deployment\" is not known; known here: Workload"),
+    (
+        "kind: Workload",
+        "kind: Deployment",
+        "2:7: kind: \"Deployment\" is not known; known here: Workload, Secret, Config",
+    ),
     (
         "  template:",
         "  migration: {mode: lazy}\n  template:",
@@ -347,7 +351,10 @@ fn the_page_about_manifests_has_every_field() {
     for (page, place) in
         manifests.iter().flat_map(|page| mappings(page, "").into_iter().map(move |place| (page, place)))
     {
-        let all = manifests.iter().filter_map(|page| page.pointer(&place)?.as_object());
+        // The items of a list show their fields together: a variable has a value, a secret or a config.
+        let list = place.rsplit_once('/').and_then(|(parent, _)| page.pointer(parent)?.as_array());
+        let all = manifests.iter().filter_map(|page| page.pointer(&place)).chain(list.into_iter().flatten());
+        let all = all.filter_map(serde_json::Value::as_object);
         let described: BTreeSet<&String> = all.flat_map(serde_json::Map::keys).collect();
         let mut other = page.clone();
         let fields = other.pointer_mut(&place).and_then(serde_json::Value::as_object_mut).unwrap();
@@ -385,4 +392,20 @@ fn the_page_about_manifests_shows_the_defaults() {
         {containers: [{name: main, image: 'redis:7'}]}}}";
     let small = load_text(small).unwrap().remove(0).manifest;
     check(&serde_json::to_value(small).unwrap(), &serde_json::to_value(shown).unwrap(), "");
+}
+
+#[test]
+fn no_problem_with_a_secret_shows_its_value() {
+    for (body, problem) in [
+        ("dta: {a: hunter2}", "a.yaml:4:1: dta: unknown field"),
+        ("data: hunter2", "a.yaml:4:7: data: expected fields"),
+        ("data: {a: 'hunter2}", "a.yaml:4:"),
+        ("data: {a=hunter2: x}", "a key is a file's name"),
+        ("binaryData: {a: hunter2}", "binaryData.a: is not base64"),
+        ("data: {a: hunter2}\nbinaryData: {a: AAAA}", "binaryData.a: is in `data`, too"),
+    ] {
+        let said = load_text(&format!("apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\n{body}\n"))
+            .unwrap_err();
+        assert!(said.contains(problem) && !said.contains("hunter2"), "{said}");
+    }
 }

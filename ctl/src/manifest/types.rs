@@ -26,6 +26,10 @@ pub(crate) struct Manifest {
 pub(crate) enum ManifestKind {
     /// A workload.
     Workload,
+    /// Passwords and keys for containers.
+    Secret,
+    /// Settings for containers.
+    Config,
 }
 
 /// The name and the labels of a workload.

@@ -32,6 +32,7 @@ mod event;
 mod image;
 mod migration;
 mod node;
+mod secret;
 mod target;
 mod task;
 mod volume;
@@ -48,12 +49,18 @@ use crate::client::Client;
 use crate::error::CallError;
 use crate::manifest::API_VERSION;
 use dray_proto::v1::watch_response::Object as Received;
-use dray_proto::v1::{self as wire, GetRequest, ListRequest, WatchRequest, WatchResponse};
+use dray_proto::v1::{GetRequest, ListRequest, WatchRequest, WatchResponse};
 use serde::{Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
+
+/// The type of each kind of object. The API has one message for secrets and configurations, so these two are wrapped.
+mod wire {
+    pub(super) use super::secret::{Config, Secret};
+    pub(super) use dray_proto::v1::*;
+}
 
 /// The answer of a scheduler.
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
@@ -276,7 +283,7 @@ macro_rules! kinds {
     };
 }
 
-kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Event];
+kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
 
 /// An object as programs get it: its kind, then its fields.
 #[derive(Serialize)]

@@ -88,7 +88,13 @@ impl ApiObject for wire::Volume {
             Kind::Task => task == name,
             Kind::Node => self.node == name,
             Kind::Workload => task.rsplit_once('-').is_some_and(|(workload, _)| workload == name),
-            Kind::Migration | Kind::Checkpoint | Kind::Image | Kind::Volume | Kind::Event => false,
+            Kind::Migration
+            | Kind::Checkpoint
+            | Kind::Image
+            | Kind::Secret
+            | Kind::Config
+            | Kind::Volume
+            | Kind::Event => false,
         }
     }
 }

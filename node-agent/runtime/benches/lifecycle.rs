@@ -68,6 +68,7 @@ fn bundle(runtime: &Runtime, cgroups: &CgroupRoot, image: &Path, round: usize) -
         writable_dir: runtime.instance_dir(&instance),
         cgroup: cgroups.instance(&instance),
         link: None,
+        secret_env: None,
         logs: LogLimits::default(),
         files: Vec::new(),
         instance,

@@ -3,8 +3,8 @@
 //! A [`Bundle`] is a value. It is written to `spec.json` in the instance's directory before anything happens, so that
 //! the shim, a restarted agent and a restore all read the same. Nothing here touches the kernel.
 
-use std::fmt;
 use std::path::PathBuf;
+use std::{fmt, fs, io};
 
 use oci_spec::runtime::Spec;
 use serde::{Deserialize, Serialize};
@@ -141,9 +141,24 @@ pub struct Bundle {
     /// that nobody takes it for alive.
     #[serde(default)]
     pub link: Option<String>,
+    /// A file in memory with further variables, each as `NAME=value` and a NUL byte. They stay out of the bundle's own file,
+    /// which is on the disk.
+    #[serde(default)]
+    pub secret_env: Option<PathBuf>,
 }
 
 impl Bundle {
+    /// Adds the variables of [`Bundle::secret_env`] to the specification. The caller must not write the bundle to a file
+    /// afterwards, and its process leaves no core dump from now on.
+    pub(crate) fn load_secret_env(&mut self) -> io::Result<()> {
+        let (Some(file), Some(process)) = (&self.secret_env, self.spec.process_mut()) else { return Ok(()) };
+        nix::sys::prctl::set_dumpable(false)?;
+        let own: Vec<String> = fs::read_to_string(file)?.split_terminator('\0').map(Into::into).collect();
+        let env = crate::spec::environment(process.env().as_deref().unwrap_or_default(), &own);
+        process.set_env(Some(env.map_err(|_| io::ErrorKind::InvalidData)?));
+        Ok(())
+    }
+
     /// The overlay's upper directory. It holds what the container has changed, with the ids that the container sees.
     #[must_use]
     pub fn upper_dir(&self) -> PathBuf {

@@ -140,7 +140,7 @@ fn args(entrypoint: Option<&[String]>, cmd: Option<&[String]>, overrides: &Overr
     head.iter().chain(tail).cloned().collect()
 }
 
-fn environment(image: &[String], own: &[String]) -> Result<Vec<String>, SpecError> {
+pub(crate) fn environment(image: &[String], own: &[String]) -> Result<Vec<String>, SpecError> {
     let mut env = vec![DEFAULT_PATH.to_owned()];
     for variable in image.iter().chain(own) {
         let name = match variable.split_once('=') {

@@ -31,6 +31,7 @@ pub(super) async fn bundle(
 ) -> Result<Bundle> {
     let base = life.machine.root_id(task.ip)?;
     let (container, image) = (task.template.container().clone(), task.image.clone());
+    let (secrets, fetched) = (life.secrets.clone(), life.secrets.fetch(id, task, &container).await?);
     let (instance, own_id, task) = (runtime_id(id), id.clone(), task.clone());
     let make = move |machine: &Machine| {
         let image = image_config(machine, image.as_ref())?;
@@ -38,6 +39,9 @@ pub(super) async fn bundle(
             container.user.clone().or_else(|| Some(image.user.clone()).filter(|user| !user.is_empty()));
         let mut mounts = open_volumes(machine, &own_id, &task, contents)?;
         mounts.extend(host_directories(machine, &container)?);
+        // Files come last, because they may lie in the other mounts.
+        let provided = secrets.provide(&fetched)?;
+        mounts.extend(provided.mounts);
         let own = Overrides { mounts, ..overrides(&container, &image, &own_id) };
         let spec = build_spec(&Default::default(), &own)?;
         Ok(Bundle {
@@ -50,6 +54,7 @@ pub(super) async fn bundle(
             logs: LogLimits::default(),
             link: Some(host_end_name(&own_id.to_string())),
             files: seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container),
+            secret_env: provided.env,
             instance,
         })
     };
@@ -143,12 +148,14 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
     }
     let name = id.task.to_string();
     let file = |path: &str, content: String| SeedFile { path: path.into(), content, mode: 0o644 };
-    vec![
+    let mut seeds = vec![
         file("/etc/hostname", format!("{name}\n")),
         file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{name}\n")),
         // An agent that is started anew answers after a second or two. For musl the time is that of all attempts together.
         file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),
-    ]
+    ];
+    seeds.retain(|seed| !container.files.iter().any(|file| seed.path.starts_with(&file.path)));
+    seeds
 }
 
 #[cfg(test)]

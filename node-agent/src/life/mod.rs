@@ -24,6 +24,7 @@ use crate::images::Images;
 use crate::instance::Registry;
 use crate::machine::Machine;
 use crate::reach::Reach;
+use crate::secrets::Secrets;
 use crate::send::Source;
 use anyhow::{Context as _, Result};
 use dray_model::ids::InstanceId;
@@ -37,6 +38,7 @@ pub(crate) struct Life {
     pub(crate) node: NodeHandle,
     contact: Arc<Contact>,
     images: Images,
+    pub(crate) secrets: Secrets,
     /// Asked to let go of a frozen container before that is removed.
     source: Source,
     /// Says when a container may be connected.
@@ -54,6 +56,7 @@ impl Life {
             node: images.node.clone(),
             contact: contact.clone(),
             images: images.clone(),
+            secrets: Secrets::new(&images.machine),
             source: source.clone(),
             reach: reach.clone(),
             making: Registry::default(),

@@ -44,7 +44,7 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
     // If a CRIU holds the container's processes for a move, it must let go first.
     send::kill(&life.source, id).await?;
     life.making.ended(id).await;
-    let name = id.clone();
+    let (name, secrets) = (id.clone(), life.secrets.clone());
     life.machine
         .blocking(move |machine| {
             let previous = previous_log_dir(machine, &name);
@@ -55,6 +55,7 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
             }
             machine.runtime.delete(&runtime_id(&name))?;
             if rest == Rest::Discard {
+                secrets.forget(&name)?;
                 close_volumes(machine, &name)?;
             }
             remove_tree(&dump_dir(machine, &name))?;

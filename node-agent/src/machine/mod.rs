@@ -167,14 +167,18 @@ fn make_dir(path: &Path, mode: u32) -> Result<()> {
 /// Lets what is mounted below a directory appear in the mount namespaces that are copied from this one, too.
 fn share_mounts(dir: &Path) -> Result<()> {
     let share = || {
-        let flags = StatxFlags::BASIC_STATS;
-        let about = statx(CWD, dir, AtFlags::empty(), flags)?;
-        if !about.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+        if !is_mount_point(dir)? {
             mount_bind(dir, dir)?;
         }
         mount_change(dir, MountPropagationFlags::SHARED)
     };
     share().with_context(|| format!("share the mounts below {}", dir.display()))
+}
+
+/// Whether something is mounted at a directory.
+pub(crate) fn is_mount_point(dir: &Path) -> rustix::io::Result<bool> {
+    let about = statx(CWD, dir, AtFlags::empty(), StatxFlags::BASIC_STATS)?;
+    Ok(about.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// Looks for a CRIU that works on this machine, and asks for its version.

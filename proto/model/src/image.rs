@@ -35,6 +35,19 @@ impl Image {
     }
 }
 
+/// When `apply` pulls a container's image from its registry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum PullPolicy {
+    /// Only if the cluster has no image of this name.
+    #[default]
+    IfMissing,
+    /// With every `apply`.
+    Always,
+    /// The cluster must have the image already.
+    Never,
+}
+
 /// A reference that means this content for ever: `redis:7@sha256:…`.
 pub fn pinned(reference: &str, digest: &str) -> String {
     format!("{}@{digest}", name(reference))

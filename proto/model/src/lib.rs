@@ -20,7 +20,9 @@ pub mod migration;
 pub mod node;
 pub mod places;
 pub mod resources;
+pub mod sandbox;
 pub mod schedule;
+pub mod secret;
 pub mod spec;
 pub mod task;
 pub mod update;
@@ -40,3 +42,8 @@ pub use spec::{Template, WorkloadSpec};
 pub use task::{Desired, Observed, Task, TaskPhase};
 pub use volume::{Volume, VolumeCopy, VolumeDir, VolumeId};
 pub use workload::Workload;
+
+/// Whether a field has its default value, so that serde needn't write it.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

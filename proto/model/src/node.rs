@@ -27,7 +27,7 @@ pub struct Node {
     /// Whether an operator wants its tasks moved away.
     pub draining: bool,
     /// Since when, in Unix milliseconds. Zero: before anybody noted that.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub draining_since_ms: u64,
     /// The log's entry by which it joined, as long as some other node may not have been told of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -37,10 +37,6 @@ pub struct Node {
     pub deleting: bool,
     /// When it first joined, in Unix milliseconds.
     pub registered_ms: u64,
-}
-
-fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
-    *number == N::default()
 }
 
 impl Node {
@@ -105,7 +101,7 @@ pub struct Capabilities {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub public_key: String,
     /// The largest packet between tasks that the network between the nodes lets it take, in bytes. Zero: it doesn't say.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub mtu: u32,
 }
 

@@ -156,13 +156,8 @@ pub struct Amounts {
     /// Processes and threads.
     pub pids: u64,
     /// Bytes on the disk that volumes may take. Earlier versions don't know that.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub disk_bytes: u64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-fn is_zero(amount: &u64) -> bool {
-    *amount == 0
 }
 
 impl From<Quantities> for Amounts {

@@ -8,8 +8,11 @@
 use crate::duration;
 use crate::health::{Health, Probe};
 use crate::ids::WorkloadName;
+use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
 use crate::resources::{MemoryBytes, Quantities};
+use crate::sandbox::{Limits, Security, Tmpfs};
+use crate::secret::{File, Source};
 use crate::update::UpdatePolicy;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,10 +57,10 @@ pub struct WorkloadSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<WorkloadName>>,
     /// Whom its tasks reach outside of the cluster.
-    #[serde(default, skip_serializing_if = "Egress::is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub egress: Egress,
     /// How a client's connections are shared out among its tasks.
-    #[serde(default, skip_serializing_if = "Affinity::is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub affinity: Affinity,
 }
 
@@ -86,13 +89,6 @@ pub enum Egress {
     None,
 }
 
-impl Egress {
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-    fn is_default(&self) -> bool {
-        *self == Egress::default()
-    }
-}
-
 /// How the connections of a client are shared out among the tasks of a workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -102,13 +98,6 @@ pub enum Affinity {
     None,
     /// All go to the same task, as long as that one is ready.
     Client,
-}
-
-impl Affinity {
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-    fn is_default(&self) -> bool {
-        *self == Affinity::default()
-    }
 }
 
 impl WorkloadSpec {
@@ -190,6 +179,9 @@ pub struct Template {
     /// Labels a node must carry.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub node_selector: Labels,
+    /// Whether the containers see each other's processes.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub share_processes: bool,
 }
 
 impl Template {
@@ -275,6 +267,30 @@ pub struct Container {
     /// Whether it has to be started anew. `None`: `health` says that, too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<Probe>,
+    /// Whether the container runs to its end before the others start.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub init: bool,
+    /// When the image is pulled from its registry.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub pull_policy: PullPolicy,
+    /// Whether the program's input stays open, for `attach`.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub stdin: bool,
+    /// Whether the program has a terminal.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub tty: bool,
+    /// Limits of open files and of shared memory.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub limits: Limits,
+    /// File systems in memory.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub tmpfs: Vec<Tmpfs>,
+    /// The privileges of the processes.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub security: Security,
+    /// Secrets and configurations as files.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub files: Vec<File>,
 }
 
 /// What a container wants of a volume. [`crate::Volume`] is the volume itself.
@@ -358,6 +374,9 @@ pub struct EnvVar {
     /// Its value.
     #[serde(default)]
     pub value: String,
+    /// The secret or configuration that has the value instead.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub source: Option<Source>,
 }
 
 /// A port that a container listens on.

@@ -68,13 +68,8 @@ pub struct Observed {
     pub unready: bool,
     /// When it last became ready, stopped to be, was started again or got another revision, by the schedulers' clock in Unix
     /// milliseconds. Zero: before anybody noted that.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub turned_ms: u64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 impl Observed {

@@ -80,13 +80,8 @@ pub struct Rollout {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     /// How many tasks there are beside the replicas as long as it goes on.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub extra: u32,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 /// What is remembered of one revision of a workload's template.

@@ -3,8 +3,10 @@
 
 mod health;
 mod kinds;
+mod secrets;
 
 pub use kinds::schedule_violations;
+pub use secrets::{SECRET_BYTES_MAX, secret_violations};
 
 use crate::ids::is_label;
 use crate::resources::{Amounts, Quantities};
@@ -206,6 +208,7 @@ fn check_container(found: &mut Findings, path: &str, container: &Container) {
     check_volumes(found, path, container);
     check_host_paths(found, path, container);
     health::check_health(found, path, container);
+    secrets::check_sources(found, path, container);
 }
 
 /// The smallest volume. An ext4 file system needs some room for itself.

@@ -41,16 +41,11 @@ pub struct Workload {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<u64, Run>,
     /// Until when the schedule was seen to, in Unix milliseconds: every run that was due by then has begun, or was left out.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub scheduled_ms: u64,
     /// Stands for all of its tasks that are ready. Jobs have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_ip: Option<Ipv4Addr>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 impl Workload {

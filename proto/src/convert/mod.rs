@@ -10,6 +10,8 @@ mod job;
 mod migration;
 mod places;
 mod resources;
+mod sandbox;
+mod secret;
 mod spec;
 mod update;
 

@@ -3,8 +3,9 @@
 use super::{Invalid, required};
 use crate::v1 as wire;
 use dray_model::ids::WorkloadName;
-use dray_model::image::normalised;
+use dray_model::image::{PullPolicy, normalised};
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
+use dray_model::sandbox::Limits;
 use dray_model::spec::{self, Labels, MigrationOverrides, Template, WorkloadSpec};
 use dray_model::validate::{schedule_violations, violations};
 use std::collections::BTreeSet;
@@ -29,6 +30,7 @@ pub fn checked_workload(
     for container in &mut spec.template.containers {
         container.image = normalised(&container.image);
     }
+    spec.template = spec.template.without_pins();
     Ok(spec.completed())
 }
 
@@ -56,6 +58,7 @@ macro_rules! enumeration {
 pub(super) use enumeration as defaulting;
 
 enumeration!(spec::WorkloadKind, WorkloadKind, Err(Invalid::field("spec.kind", "is missing")), { Service, Daemon, Job, Cron });
+enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfMissing, Always, Never });
 enumeration!(spec::Protocol, Protocol, Ok(Self::default()), { Tcp, Udp });
 enumeration!(spec::RestartMode, RestartMode, Ok(Self::default()), { Always, OnFailure, Never });
 enumeration!(spec::MigrationMode, MigrationMode, Ok(Self::default()), { Auto, PreCopy, StopCopy, PostCopy, Never });
@@ -214,6 +217,7 @@ impl From<Template> for wire::Template {
             stop_signal: template.stop_signal.unwrap_or_default(),
             stop_grace_ms: Some(millis(template.stop_grace)),
             node_selector: template.node_selector,
+            share_processes: template.share_processes,
         }
     }
 }
@@ -236,6 +240,7 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid>
         stop_signal: filled(template.stop_signal),
         stop_grace: template.stop_grace_ms.map_or_else(Template::default_stop_grace, Duration::from_millis),
         node_selector: template.node_selector,
+        share_processes: template.share_processes,
     })
 }
 
@@ -251,7 +256,7 @@ impl From<spec::Container> for wire::Container {
             image: c.image,
             command: c.command,
             args: c.args,
-            env: c.env.into_iter().map(|v| wire::EnvVar { name: v.name, value: v.value }).collect(),
+            env: c.env.into_iter().map(Into::into).collect(),
             ports: c.ports.into_iter().map(Into::into).collect(),
             working_dir: c.working_dir.unwrap_or_default(),
             user: c.user.unwrap_or_default(),
@@ -262,6 +267,15 @@ impl From<spec::Container> for wire::Container {
             volumes: c.volumes.into_iter().map(Into::into).collect(),
             health: c.health.map(Into::into),
             live: c.live.map(Into::into),
+            init: c.init,
+            stdin: c.stdin,
+            tty: c.tty,
+            tmpfs: c.tmpfs.into_iter().map(Into::into).collect(),
+            pull_policy: wire::PullPolicy::from(c.pull_policy).into(),
+            open_files: c.limits.open_files,
+            shared_memory_bytes: c.limits.shared_memory.map(|size| size.0),
+            security: Some(c.security.into()),
+            files: c.files.into_iter().map(Into::into).collect(),
             host_paths: c.host_paths.into_iter().map(Into::into).collect(),
         }
     }
@@ -276,7 +290,7 @@ impl TryFrom<wire::Container> for spec::Container {
             image: c.image,
             command: c.command,
             args: c.args,
-            env: c.env.into_iter().map(|v| spec::EnvVar { name: v.name, value: v.value }).collect(),
+            env: super::each(c.env)?,
             ports: super::each(c.ports)?,
             working_dir: filled(c.working_dir),
             user: filled(c.user),
@@ -287,6 +301,17 @@ impl TryFrom<wire::Container> for spec::Container {
             volumes: c.volumes.into_iter().map(Into::into).collect(),
             health: c.health.map(TryInto::try_into).transpose()?,
             live: c.live.map(TryInto::try_into).transpose()?,
+            init: c.init,
+            stdin: c.stdin,
+            tty: c.tty,
+            tmpfs: c.tmpfs.into_iter().map(Into::into).collect(),
+            pull_policy: enumerated::<wire::PullPolicy, _>(c.pull_policy, "pullPolicy")?,
+            limits: Limits {
+                open_files: c.open_files,
+                shared_memory: c.shared_memory_bytes.map(MemoryBytes),
+            },
+            security: c.security.unwrap_or_default().into(),
+            files: super::each(c.files)?,
             host_paths: c.host_paths.into_iter().map(Into::into).collect(),
         })
     }

@@ -22,6 +22,7 @@ mod migrations;
 mod network;
 mod nodes;
 mod report;
+mod secrets;
 mod tasks;
 mod updates;
 mod volumes;
@@ -132,6 +133,8 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             images::import(state, node, reference, digest, *size_bytes)
         }
         Op::DeleteImage { reference } => images::delete(state, reference),
+        Op::PutSecret { id, values, mode } => secrets::put(state, id, values, *mode),
+        Op::DeleteSecret { id } => secrets::delete(state, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let aim = match (target, chosen) {
                 (Some(target), _) => Aim::At(target),

@@ -6,6 +6,7 @@ use dray_model::assignment::{CheckpointReport, CopyReport, ImageReport, Migratio
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin, Subject};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::node::{About, Capabilities};
+use dray_model::secret::{PutMode, SecretId, Values};
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::update::Failure;
 use dray_model::{VolumeDir, VolumeId};
@@ -212,6 +213,20 @@ pub enum Op {
     DeleteImage {
         /// The name.
         reference: String,
+    },
+    /// Makes or changes a secret. Workloads that use a changed value follow.
+    PutSecret {
+        /// The secret's kind and name.
+        id: SecretId,
+        /// The values, which the proposer has encrypted.
+        values: Values,
+        /// What happens if the secret exists.
+        mode: PutMode,
+    },
+    /// Deletes a secret that nothing uses.
+    DeleteSecret {
+        /// The secret's kind and name.
+        id: SecretId,
     },
     /// Has a task's node take a checkpoint of it.
     CreateCheckpoint {

@@ -13,6 +13,7 @@
 //! Words for people (events, messages, warnings) are no part of this: each version may choose its own.
 
 use crate::command::Op;
+use dray_model::is_default;
 use dray_model::spec::{Affinity, Container, NetworkPolicy, WorkloadKind, WorkloadSpec};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -33,8 +34,10 @@ impl Level {
     pub const VOLUMES: Level = Level(3);
     /// Workloads have an address for all of their tasks, and say who may reach them. Ports can be published.
     pub const NETWORK: Level = Level(4);
+    /// There are secrets, configurations and registries. A task may have several containers, with more settings.
+    pub const SECRETS: Level = Level(5);
     /// The highest level that this version knows.
-    pub const LATEST: Level = Level::NETWORK;
+    pub const LATEST: Level = Level::SECRETS;
 
     /// The level with a number, as another process gives it. Zero, as of one that doesn't know levels, is the first.
     pub fn of_number(number: u32) -> Level {
@@ -90,6 +93,7 @@ impl Op {
             | Op::EndRun { .. }
             | Op::SettleUpdate { .. }
             | Op::FailUpdate { .. } => Level::VOLUMES,
+            Op::PutSecret { .. } | Op::DeleteSecret { .. } => Level::SECRETS,
             Op::ApplyWorkload { spec, .. } => needed_by(spec),
             Op::ImportCheckpoint { subject, .. } => needed_by(&subject.spec),
             Op::ScaleWorkload { .. }
@@ -129,6 +133,10 @@ impl Op {
 
 /// The level of a spec's newest fields. Schedulers of earlier levels would leave them out.
 fn needed_by(spec: &WorkloadSpec) -> Level {
+    let containers = &spec.template.containers;
+    if containers.len() > 1 || spec.template.share_processes || containers.iter().any(needs_fifth_level) {
+        return Level::SECRETS;
+    }
     let mut ports = spec.template.containers.iter().flat_map(|container| &container.ports);
     let has_policy = spec.network() != NetworkPolicy::default() || spec.affinity != Affinity::None;
     if has_policy || ports.any(|port| port.publish.is_some()) {
@@ -144,4 +152,10 @@ fn needed_by(spec: &WorkloadSpec) -> Level {
         || !spec.update.is_default()
         || spec.template.containers.iter().any(is_new);
     if is_new { Level::VOLUMES } else { Level::FIRST }
+}
+
+fn needs_fifth_level(container: &Container) -> bool {
+    let Container { init, pull_policy, stdin, tty, limits, tmpfs, security, .. } = container;
+    let is_plain = is_default(pull_policy) && is_default(limits) && is_default(security) && tmpfs.is_empty();
+    *init || *stdin || *tty || !is_plain || container.sources().next().is_some()
 }

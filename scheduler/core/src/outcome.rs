@@ -65,6 +65,13 @@ pub enum Reply {
         /// What the user should know, one sentence each.
         warnings: Vec<String>,
     },
+    /// A secret was stored.
+    Secret {
+        /// Whether the secret is new, or has other values.
+        change: WorkloadChange,
+        /// What becomes of the workloads that use the secret, one sentence each.
+        effects: Vec<String>,
+    },
     /// A session began.
     Session {
         /// Its number; reports carry it.

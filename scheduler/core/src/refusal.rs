@@ -5,6 +5,7 @@ use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::migration::MigrationPhase;
 use dray_model::resources::{CpuMillis, MemoryBytes};
+use dray_model::secret::SecretId;
 use dray_model::task::TaskPhase;
 use dray_model::validate::Violation;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,26 @@ pub enum Refusal {
     UnknownMigration {
         /// Its number.
         id: MigrationId,
+    },
+    /// No secret of that kind and name.
+    #[error("there is no {} {}", .id.kind, .id.name)]
+    UnknownSecret {
+        /// The kind and the name.
+        id: SecretId,
+    },
+    /// A secret that was to be new exists.
+    #[error("{id} exists; `clusterctl {} set` changes its values", .id.kind)]
+    SecretExists {
+        /// The kind and the name.
+        id: SecretId,
+    },
+    /// A secret can't be deleted.
+    #[error("{id} is used by {users}; change or delete that first")]
+    SecretInUse {
+        /// The kind and the name.
+        id: SecretId,
+        /// The workloads and checkpoints that use the secret.
+        users: String,
     },
     /// Fields that can't be used.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
@@ -442,6 +463,7 @@ impl Refusal {
             | Refusal::UnknownNode { .. }
             | Refusal::UnknownMigration { .. }
             | Refusal::UnknownCheckpoint { .. }
+            | Refusal::UnknownSecret { .. }
             | Refusal::UnknownVolume { .. }
             | Refusal::UnknownImage { .. } => Kind::NotFound,
             Refusal::Invalid { .. } | Refusal::RequestIdReused { .. } | Refusal::NoSlot { .. } => {
@@ -479,6 +501,8 @@ impl Refusal {
             | Refusal::NoPlace { .. }
             | Refusal::CheckpointInUse { .. }
             | Refusal::ImageInUse { .. }
+            | Refusal::SecretExists { .. }
+            | Refusal::SecretInUse { .. }
             | Refusal::VolumeInUse { .. }
             | Refusal::VolumeAway { .. }
             | Refusal::VolumesApart { .. }

@@ -12,6 +12,7 @@ mod migrations;
 mod progress;
 mod requests;
 mod revisions;
+mod secrets;
 mod shares;
 mod usage;
 mod volumes;
@@ -36,6 +37,7 @@ use dray_model::address::ClusterCidr;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
 use dray_model::resources::Amounts;
+use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
 use dray_model::{Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload};
 use progress::Progress;
@@ -77,6 +79,9 @@ pub struct Tables {
     /// The addresses of services. There are none before their level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) service_addresses: Option<Addresses>,
+    /// Secrets of all kinds, by `KIND/NAME`. There are none before their level.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) secrets: BTreeMap<String, Secret>,
     pub(crate) events: Events,
     pub(crate) requests: Requests,
 }
@@ -114,6 +119,7 @@ impl State {
             councils: Councils::default(),
             volumes: Volumes::default(),
             service_addresses: None,
+            secrets: BTreeMap::new(),
             events: Events::default(),
             requests: Requests::default(),
         })

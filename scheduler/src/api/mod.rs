@@ -13,6 +13,7 @@ mod images;
 mod migrations;
 mod nodes;
 mod preflight;
+mod secrets;
 pub mod select;
 mod stream;
 mod tasks;
@@ -35,7 +36,9 @@ use wire::checkpoints_server::CheckpointsServer;
 use wire::cluster_server::ClusterServer;
 use wire::images_server::ImagesServer;
 use wire::migrations_server::MigrationsServer;
+use wire::node_secrets_server::NodeSecretsServer;
 use wire::nodes_server::NodesServer;
+use wire::secrets_server::SecretsServer;
 use wire::tasks_server::TasksServer;
 use wire::volumes_server::VolumesServer;
 use wire::workloads_server::WorkloadsServer;
@@ -57,7 +60,7 @@ impl Api {
         Api { cluster, agents: Agents::new(credentials), transfers }
     }
 
-    /// Adds all services, for users only.
+    /// Adds all services. They are for users only, but for the one from which nodes fetch secrets.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($server:ident),+) => {$(
@@ -66,7 +69,8 @@ impl Api {
             )+};
         }
         add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
-        add!(ClusterServer, VolumesServer);
+        add!(ClusterServer, VolumesServer, SecretsServer);
+        routes.add_service(NodeSecretsServer::new(self.clone()));
     }
 
     /// Reads the state as of now or later.
@@ -84,21 +88,21 @@ impl Api {
         read: impl FnOnce(&State, Reply) -> T,
     ) -> Result<T, Status> {
         if options.validate_only {
-            return self.rehearse(op, read).await;
+            return rehearse(self.read(State::clone).await?, op, read);
         }
         let request_id = Some(options.request_id).filter(|id| !id.is_empty());
         let request_id = request_id.unwrap_or_else(|| self.cluster.new_request_id());
         let accepted = self.cluster.propose(op, Some(request_id)).await?;
         Ok(self.cluster.handle().view(|state| read(state, accepted.reply)))
     }
+}
 
-    async fn rehearse<T>(&self, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
-        let mut state = self.read(State::clone).await?;
-        let next = state.applied() + 1;
-        let outcome = apply(&mut state, next, &Command::new(now_ms(), op));
-        let reply = outcome.result.map_err(error::of_refusal)?;
-        Ok(read(&state, reply))
-    }
+/// Writes to a copy of the state, and then reads that copy.
+fn rehearse<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
+    let next = state.applied() + 1;
+    let outcome = apply(&mut state, next, &Command::new(now_ms(), op));
+    let reply = outcome.result.map_err(error::of_refusal)?;
+    Ok(read(&state, reply))
 }
 
 /// What every mutation takes.

@@ -4,9 +4,10 @@ use super::error::parsed;
 use super::select::Selector;
 use super::stream::Boxed;
 use super::watch::Watched;
-use super::{Api, WriteOptions, gone};
+use super::{Api, WriteOptions, gone, rehearse};
 use dray_model::ids::WorkloadName;
 use dray_model::schedule::Schedule;
+use dray_model::secret::SecretId;
 use dray_model::spec::Labels;
 use dray_model::{Task, TaskPhase, Workload};
 use dray_proto::convert::checked_workload;
@@ -35,9 +36,20 @@ impl Workloads for Api {
             spec: Box::new(spec),
             etag: given(request.etag),
         };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let response = self.write(op, options, |state, reply| applied(state, &name, reply)).await?;
-        Ok(Response::new(response))
+        let answer = |state: &State, reply| Response::new(applied(state, &name, reply));
+        if !request.validate_only {
+            return self
+                .write(op, WriteOptions { request_id: request.request_id, validate_only: false }, answer)
+                .await;
+        }
+        let mut state = self.read(State::clone).await?;
+        for secret in request.assumed_secrets {
+            state.assume_secret(
+                &SecretId { kind: secret.kind().try_into()?, name: secret.name },
+                &secret.keys,
+            );
+        }
+        rehearse(state, op, answer)
     }
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Workload>, Status> {
@@ -185,13 +197,16 @@ fn applied(state: &State, name: &WorkloadName, reply: Reply) -> wire::ApplyWorkl
     let Reply::Workload { change, previous, warnings } = reply else {
         return wire::ApplyWorkloadResponse { workload, ..Default::default() };
     };
-    let change = match change {
+    let previous = previous.map(|spec| (*spec).into());
+    wire::ApplyWorkloadResponse { workload, change: render_change(change).into(), previous, warnings }
+}
+
+pub(super) fn render_change(change: WorkloadChange) -> wire::Change {
+    match change {
         WorkloadChange::Created => wire::Change::Created,
         WorkloadChange::Updated => wire::Change::Updated,
         WorkloadChange::Unchanged => wire::Change::Unchanged,
-    };
-    let previous = previous.map(|spec| (*spec).into());
-    wire::ApplyWorkloadResponse { workload, change: change.into(), previous, warnings }
+    }
 }
 
 /// A workload with the counts of its tasks.

@@ -114,8 +114,11 @@ mod tests {
     use super::*;
 
     fn workload(name: &str, env: &[(&str, &str)], args: &[&str]) -> Object {
-        let env =
-            env.iter().map(|(name, value)| wire::EnvVar { name: (*name).into(), value: (*value).into() });
+        let env = env.iter().map(|(name, value)| wire::EnvVar {
+            name: (*name).into(),
+            value: (*value).into(),
+            source: None,
+        });
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         let container = wire::Container { env: env.collect(), args, ..Default::default() };
         let template = wire::Template { containers: vec![container], ..Default::default() };

@@ -122,7 +122,8 @@ struct Birth<'a> {
 fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, HelperError> {
     // Inherited by the command's process: in the container, but still made of the node's memory.
     set_dumpable(false).map_err(|errno| step("hide from the container")(errno.into()))?;
-    let bundle = read_bundle(&job.instance_dir).ok_or(HelperError::NotRunning)?;
+    let mut bundle = read_bundle(&job.instance_dir).ok_or(HelperError::NotRunning)?;
+    bundle.load_secret_env().map_err(step("read the secret variables"))?;
     let init = Process::open(job.init).map_err(step("open the container's init"))?;
     let init = init.ok_or(HelperError::NotRunning)?;
     if bundle.cgroup.is_frozen()? {

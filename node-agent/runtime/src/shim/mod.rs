@@ -143,7 +143,8 @@ impl Shim {
         }
         let listener = detach().map_err(failed("detach from the agent"))?;
         open_many_files();
-        let bundle = read_spec(Path::new(dir))?;
+        let mut bundle = read_spec(Path::new(dir))?;
+        bundle.load_secret_env().map_err(failed("read the secret variables"))?;
         let own = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
         let own = own.ok_or_else(|| failed("find myself in /proc")(io::ErrorKind::NotFound.into()))?;
         let mut shim = Self {

@@ -168,7 +168,7 @@ pub(super) fn undo(
 /// Makes a new revision that is as an earlier one: the same content of the image, too.
 fn go_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>), origin: Origin) {
     let revision = old.revision + 1;
-    let mut template = Template::clone(&pinned);
+    let mut template = pinned.without_pins();
     if let Some(known) = old.revisions.get(&to) {
         template.containers[0].image = known.image.clone();
     }

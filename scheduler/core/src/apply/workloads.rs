@@ -5,6 +5,7 @@ use super::daemons::{seat_all, seats};
 use super::growth;
 use super::jobs::put_run;
 use super::network;
+use super::secrets;
 use super::updates::put_revision;
 use super::volumes;
 use crate::level::Level as Rules;
@@ -288,6 +289,7 @@ fn warnings(
         }
     }
     warnings.extend(volume_warnings(state, name, old, new));
+    warnings.extend(secrets::warnings(old, new));
     if old.is_none() {
         warnings.extend(network::shadow(state, name));
     }
@@ -425,6 +427,7 @@ pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
 /// Refuses what could run nowhere. Without nodes there is nothing to compare
 /// with, and the tasks wait.
 pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), Refusal> {
+    secrets::check_sources(state, template)?;
     if state.nodes().is_empty() {
         return Ok(());
     }

@@ -76,12 +76,14 @@ impl State {
     }
 
     /// Writes a workload. The template of a new revision means what its image's name leads to now.
-    pub(crate) fn put_workload(&mut self, workload: Workload) {
+    pub(crate) fn put_workload(&mut self, mut workload: Workload) {
         let name = workload.name.clone();
         if self.template(&name, workload.revision).is_none() {
-            let template = self.pinned(&workload.spec.template);
+            let template = self.pinned(&self.with_secrets_pinned(&workload.spec.template));
             self.tables.templates.entry(name.clone()).or_default().insert(workload.revision, template.into());
         }
+        // The spec of a checkpoint has pins. They hold for the first revision only.
+        workload.spec.template = workload.spec.template.without_pins();
         let network = workload.spec.network();
         let old = self.tables.workloads.insert(name.clone(), workload);
         if old.is_none_or(|old| old.spec.network() != network) {
@@ -383,7 +385,7 @@ impl State {
     }
 
     /// A task concerns its owner, and the nodes between which it moves.
-    fn concern_task(&mut self, task: &Task) {
+    pub(super) fn concern_task(&mut self, task: &Task) {
         self.concerned.nodes.extend(task.node.clone());
         self.concerned.duties |= task.restore.is_some();
         self.concern_movers(|migration| migration.task == task.id);

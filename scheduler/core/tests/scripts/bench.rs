@@ -1,6 +1,6 @@
 //! A cluster that scripts talk to.
 
-use crate::show;
+use crate::{secrets, show};
 use dray_model::assignment::{
     CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskAssignment, TaskReport,
     VolumeDuty,
@@ -32,7 +32,7 @@ pub(crate) struct Bench {
 }
 
 /// The words of a command: plain ones, and `key=value`.
-struct Words<'a> {
+pub(crate) struct Words<'a> {
     plain: Vec<&'a str>,
     keyed: Vec<(&'a str, &'a str)>,
 }
@@ -43,7 +43,7 @@ impl<'a> Words<'a> {
         Words { plain, keyed: keyed.into_iter().filter_map(|word| word.split_once('=')).collect() }
     }
 
-    fn at(&self, index: usize) -> &'a str {
+    pub(crate) fn at(&self, index: usize) -> &'a str {
         self.plain.get(index).unwrap_or_else(|| panic!("a word is missing: {:?}", self.plain))
     }
 
@@ -51,7 +51,7 @@ impl<'a> Words<'a> {
         self.plain.get(from..).unwrap_or_default().join(" ")
     }
 
-    fn key(&self, name: &str) -> Option<&'a str> {
+    pub(crate) fn key(&self, name: &str) -> Option<&'a str> {
         self.keyed.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
     }
 
@@ -91,6 +91,7 @@ impl Bench {
     /// publish=PORT allow=NAME,NAME]
     /// unvolume VOLUME, attach VOLUME TO  gives one up; gives it another name [delete NAME volumes=yes]
     ///                                    [at-once= min-ready= failing=rollback|pause]
+    /// secret NAME KEY:NUMBER,.. [mode=Merge|Create], unsecret NAME, pins, fetches NODE NAME/KEY [apply NAME file=NAME/KEY live=NAME/KEY]
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=]
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
@@ -120,6 +121,11 @@ impl Bench {
             "checkpoints" => self.state.checkpoints().values().map(show::checkpoint).collect(),
             "volumes" => self.state.volumes().records().values().map(show::volume).collect(),
             "services" => self.state.workloads().values().map(show::service).collect(),
+            "secret" | "unsecret" => show::result(&self.apply(None, secrets::op(&words))),
+            "pins" => secrets::pins(&self.state),
+            "fetches" => {
+                vec![self.state.may_fetch(&name(words.at(1)), &secrets::source(words.at(2))).to_string()]
+            }
             "events" => self.events(words.at(1)),
             "revisions" => show::revisions(self.state.workload(&words.at(1).parse().unwrap()).unwrap()),
             "assigned" => show::assignment(&assignment(&self.state, &name(words.at(1)))),
@@ -494,6 +500,7 @@ fn spec(words: &Words<'_>) -> WorkloadSpec {
                 "name": "main", "image": words.key("image").unwrap_or("redis:7"),
                 "env": words.key("env").map(|value| serde_json::json!({"name": "VALUE", "value": value}))
                     .into_iter().collect::<Vec<_>>(),
+                "files": secrets::files(words),
                 "resources": {"requests": requests},
                 "volumes": volumes.collect::<Vec<_>>(),
                 "ports": words.key("publish").map(|port| serde_json::json!({"port": 80, "publish": port.parse::<u16>().unwrap()}))

@@ -7,13 +7,15 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 mod bench;
+mod secrets;
 mod show;
 
 use bench::Bench;
 use dray_model::checkpoint::CHAIN_MAX;
 
 /// Scripts whose logs are kept for `tests/levels.rs`. Together they have every kind of entry.
-const RECORDED: [&str; 15] = [
+const RECORDED: &[&str] = &[
+    "secrets",
     "departing",
     "checkpoints",
     "images",
@@ -71,6 +73,7 @@ macro_rules! scripts {
 }
 
 scripts!(
+    secrets,
     network,
     placing,
     refusals,

@@ -21,6 +21,9 @@ pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
             let warnings = warnings.iter().map(|warning| format!("warning: {warning}"));
             std::iter::once(format!("{change:?}").to_lowercase()).chain(warnings).collect()
         }
+        Ok(Reply::Secret { change, effects }) => {
+            [vec![format!("{change:?}").to_lowercase()], effects.clone()].concat()
+        }
         Ok(Reply::Checkpoint { name }) => vec![name.to_string()],
         Ok(Reply::Task { task }) => vec![task.to_string()],
         Ok(Reply::Drain { moving, blocked }) => {
@@ -90,6 +93,8 @@ fn op(op: &Op) -> String {
         | Op::Rebalance { .. }
         | Op::ImportImage { .. }
         | Op::DeleteImage { .. }
+        | Op::PutSecret { .. }
+        | Op::DeleteSecret { .. }
         | Op::RegisterNode { .. }
         | Op::LoseNode { .. }
         | Op::DeleteNode { .. }

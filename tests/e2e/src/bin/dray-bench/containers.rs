@@ -72,6 +72,7 @@ impl Bench {
             writable_dir: self.runtime.instance_dir(&instance),
             cgroup: self.cgroups.instance(&instance),
             link: None,
+            secret_env: None,
             logs: LogLimits::default(),
             files: Vec::new(),
             instance,

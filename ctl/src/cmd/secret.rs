@@ -1,0 +1,181 @@
+//! `secret` and `config`: store values for containers, and show one when a user asks for it by name.
+
+mod values;
+
+use super::delete::{self, How};
+use super::{dry_suffix, request_id, style};
+use crate::client::Client;
+use crate::error::Usage;
+use crate::manifest::SecretDocument;
+use crate::object::{self, Target};
+use crate::output::{Format, Out, word};
+use anyhow::Context as _;
+use dray_model::secret::{Kind, SecretId, Source};
+use dray_proto::v1::secrets_client::SecretsClient;
+use dray_proto::v1::{self as wire, PutMode, PutSecretRequest, PutSecretResponse};
+use std::process::ExitCode;
+
+const USE: &str = "\
+A container uses the values as variables or as files (docs/secrets.md):
+  env:   [{ name: PASSWORD, secret: shop/password }]
+  files: [{ path: /etc/shop.toml, config: shop/shop.toml }]";
+const CREATE_EXAMPLES: &str = "\
+Examples:
+  clusterctl secret create shop --from-stdin password      type the value, or pipe it in
+  clusterctl secret create tls --from-file key.pem --from-file cert=fullchain.pem
+  clusterctl config create site --from-file conf.d/        a key for each file
+  clusterctl config create shop --from-literal mode=fast";
+const SET_EXAMPLES: &str = "\
+Examples:
+  clusterctl secret set shop --from-stdin password
+  clusterctl config set site --from-file conf.d/ --replace --dry-run
+
+Workloads that use a changed value are updated; `clusterctl rollout status` follows that.";
+const SHOW_EXAMPLES: &str = "\
+Examples:
+  clusterctl secret show shop/password
+  clusterctl config show site/default.conf > default.conf";
+
+/// The arguments of `secret` and of `config`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = USE)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Store values under a new name
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create(PutArgs),
+    /// Change values, or add keys
+    #[command(after_help = SET_EXAMPLES)]
+    Set {
+        #[command(flatten)]
+        put: PutArgs,
+        /// Remove all other keys; create the name if it doesn't exist
+        #[arg(long)]
+        replace: bool,
+    },
+    /// List names, keys and who uses them, without values
+    #[command(
+        visible_alias = "ls",
+        after_help = "Examples:\n  clusterctl secret ls\n  clusterctl config ls -o json"
+    )]
+    List {
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t)]
+        output: Format,
+    },
+    /// Print one value, exactly as it is stored
+    #[command(after_help = SHOW_EXAMPLES)]
+    Show {
+        /// The value's name and key
+        #[arg(value_name = "NAME/KEY")]
+        reference: String,
+    },
+    /// Delete names that no workload uses, with all their values
+    #[command(visible_alias = "rm", after_help = "Examples:\n  clusterctl secret rm shop tls")]
+    Delete {
+        /// The names to delete
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct PutArgs {
+    /// The name by which manifests refer to the values
+    name: String,
+    #[command(flatten)]
+    values: values::Args,
+    /// Check everything, change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Format,
+}
+
+/// Runs `secret` or `config`.
+pub(crate) async fn run(kind: Kind, args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    let listed = object::Kind::of_secret(kind);
+    let (args, mode) = match &args.command {
+        Command::Create(put) => (put, PutMode::Create),
+        Command::Set { put, replace: true } => (put, PutMode::Replace),
+        Command::Set { put, replace: false } => (put, PutMode::Merge),
+        Command::List { output } => return list(listed, *output, client, out).await,
+        Command::Show { reference } => return show(Source::new(kind, reference), client, out).await,
+        Command::Delete { names } => {
+            let target = Target { kind: listed, names: names.clone() };
+            return Ok(delete::all(client, &target, How::default(), out).await?.1);
+        }
+    };
+    let secret =
+        SecretDocument { id: SecretId { kind, name: args.name.clone() }, entries: args.values.read()? };
+    let response = put(client, &secret, mode, args.dry_run).await?;
+    match response.secret.clone().filter(|_| !args.output.is_for_people()) {
+        Some(stored) => out.objects(&[stored.into()], style(args.output), true)?,
+        None => report(&secret.id, &response, args.dry_run, out)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Stores a secret's values in the cluster.
+pub(super) async fn put(
+    client: &Client,
+    secret: &SecretDocument,
+    mode: PutMode,
+    validate_only: bool,
+) -> anyhow::Result<PutSecretResponse> {
+    let request = PutSecretRequest {
+        kind: wire::SecretKind::from(secret.id.kind).into(),
+        name: secret.id.name.clone(),
+        entries: secret.entries.iter().map(|(key, value)| (key.clone(), value.clone().into())).collect(),
+        mode: mode.into(),
+        request_id: request_id(),
+        validate_only,
+    };
+    let stored = client.call(async |channel| SecretsClient::new(channel).put(request.clone()).await).await;
+    stored.with_context(|| format!("store {}", secret.id))
+}
+
+/// Prints whether a secret has changed, and what follows from that.
+pub(super) fn report(
+    id: &SecretId,
+    response: &PutSecretResponse,
+    dry_run: bool,
+    out: &mut Out,
+) -> std::io::Result<()> {
+    out.line(format_args!("{id} {}{}", word::change(response.change()), dry_suffix(dry_run)))?;
+    response.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
+}
+
+async fn list(
+    kind: object::Kind,
+    format: Format,
+    client: &Client,
+    out: &mut Out,
+) -> anyhow::Result<ExitCode> {
+    let all = object::list(client, kind, "").await?;
+    if all.is_empty() && format.is_for_people() {
+        out.note(format_args!("There are no {}.", kind.plural()));
+    }
+    out.objects(&all, style(format), false)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn show(source: Source, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    if source.key.is_none() {
+        let SecretId { kind, name } = source.id;
+        return Err(
+            Usage(format!("name one value: {name}/KEY; `clusterctl {kind} ls` lists the keys")).into()
+        );
+    }
+    let request = wire::SecretSource::from(source);
+    let content =
+        client.call(async |channel| SecretsClient::new(channel).reveal(request.clone()).await).await?;
+    content.entries.values().try_for_each(|value| out.bytes(value))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,71 @@
+//! Documents of the kinds `Secret` and `Config`.
+
+use super::API_VERSION;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use dray_model::secret::{Entries, Kind, SecretId};
+use dray_model::validate::{Violation, secret_violations};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A secret or a configuration with its values.
+#[derive(Clone)]
+pub(crate) struct SecretDocument {
+    /// The kind and the name.
+    pub(crate) id: SecretId,
+    /// The values, in the clear.
+    pub(crate) entries: Entries,
+}
+
+impl fmt::Debug for SecretDocument {
+    /// Leaves the values out.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.id)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct Written {
+    api_version: String,
+    #[serde(rename = "kind")]
+    _kind: IgnoredAny,
+    metadata: Metadata,
+    #[serde(default)]
+    data: BTreeMap<String, String>,
+    #[serde(default)]
+    binary_data: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Metadata {
+    name: String,
+}
+
+impl Written {
+    /// Decodes the values. The error is the first thing that is wrong.
+    pub(super) fn check(self, kind: Kind) -> Result<SecretDocument, Violation> {
+        if self.api_version != API_VERSION {
+            return Err(Violation { field: "apiVersion".into(), problem: format!("write {API_VERSION}") });
+        }
+        let mut entries: Entries = self.data.into_iter().map(|(key, text)| (key, text.into())).collect();
+        for (key, text) in self.binary_data {
+            let wrong =
+                |problem: &str| Violation { field: format!("binaryData.{key}"), problem: problem.into() };
+            let bytes = BASE64
+                .decode(text.split_whitespace().collect::<String>())
+                .map_err(|_| wrong("is not base64"))?;
+            if entries.insert(key.clone(), bytes).is_some() {
+                return Err(wrong("is in `data`, too"));
+            }
+        }
+        let id = SecretId { kind, name: self.metadata.name };
+        match secret_violations(&id, &entries).into_iter().next() {
+            Some(violation) => Err(violation),
+            None => Ok(SecretDocument { id, entries }),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Secrets and configurations, without their values.
+
+use super::{Answer, ApiObject, Cells, Deletion, Facts, Kind, Object};
+use crate::client::ANSWER_BYTES;
+use crate::output::describe::{fields, when};
+use crate::output::text::{age, rfc3339};
+use dray_model::secret;
+use dray_proto::v1::secrets_client::SecretsClient;
+use dray_proto::v1::{self as wire, DeleteSecretRequest, ListRequest, ListSecretsRequest, SecretKind};
+use serde::Serialize;
+use tonic::transport::Channel;
+
+const CONFIG: i32 = SecretKind::Config as i32;
+
+pub(crate) type Secret = OfKind<{ SecretKind::Secret as i32 }>;
+pub(crate) type Config = OfKind<CONFIG>;
+
+/// The API's message for the [`SecretKind`] with this number.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct OfKind<const KIND: i32>(wire::Secret);
+
+impl Kind {
+    /// The kind of a secret or a configuration.
+    pub(crate) fn of_secret(kind: secret::Kind) -> Kind {
+        if kind == secret::Kind::Config { Kind::Config } else { Kind::Secret }
+    }
+}
+
+impl From<wire::Secret> for Object {
+    fn from(secret: wire::Secret) -> Object {
+        if secret.kind == CONFIG { Object::Config(OfKind(secret)) } else { Object::Secret(OfKind(secret)) }
+    }
+}
+
+impl<const KIND: i32> ApiObject for OfKind<KIND> {
+    fn facts() -> Facts {
+        Facts {
+            names: if KIND == CONFIG { ["config", "configs", "cfg"] } else { ["secret", "secrets", "sec"] },
+            columns: &["NAME", "KEYS", "USED BY", "CHANGED"],
+            wide_columns: &["AGE"],
+            parts: &[],
+            latest: usize::MAX,
+            delete: Some(|channel, Deletion { name, request_id, validate_only, .. }| {
+                let request =
+                    DeleteSecretRequest { kind: KIND, name: name.clone(), request_id, validate_only };
+                Box::pin(async move { Ok(SecretsClient::new(channel).delete(request).await?.map(|_| name)) })
+            }),
+        }
+    }
+
+    async fn list(channel: Channel, _: ListRequest) -> Answer<Vec<Self>> {
+        let mut client = SecretsClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+        let answer = client.list(ListSecretsRequest { kind: KIND }).await?;
+        Ok(answer.map(|all| all.secrets.into_iter().map(OfKind).collect()))
+    }
+
+    fn view(&self) -> impl Serialize {
+        let wire::Secret { name, keys, users, created_ms, changed_ms, .. } = &self.0;
+        SecretView {
+            name,
+            keys,
+            used_by: users,
+            created_at: rfc3339(*created_ms),
+            changed_at: rfc3339(*changed_ms),
+        }
+    }
+
+    fn name(&self) -> String {
+        self.0.name.clone()
+    }
+
+    fn cells(&self, now_ms: u64) -> Cells {
+        let wire::Secret { keys, users, created_ms, changed_ms, .. } = &self.0;
+        (
+            vec![self.name(), keys.join(","), users.join(","), age(*changed_ms, now_ms)],
+            vec![age(*created_ms, now_ms)],
+        )
+    }
+
+    fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
+        Ok(fields(&[
+            ("Name", self.name()),
+            ("Keys", self.0.keys.join(", ")),
+            ("Used by", self.0.users.join(", ")),
+            ("Created", when(self.0.created_ms, now_ms)),
+            ("Changed", when(self.0.changed_ms, now_ms)),
+        ]))
+    }
+}
+
+/// What `-o json` and `-o yaml` show of a secret.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SecretView<'a> {
+    name: &'a str,
+    keys: &'a [String],
+    used_by: &'a [String],
+    created_at: String,
+    changed_at: String,
+}

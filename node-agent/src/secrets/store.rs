@@ -1,0 +1,178 @@
+//! The values of this node's containers, on a tmpfs that only the node's root can enter.
+//!
+//! ```text
+//! INSTANCE/CONTAINER/file-N       what the container sees, read-only, for entry N of `files`
+//! INSTANCE/CONTAINER/env          the variables, which the shim reads
+//! INSTANCE/CONTAINER/cache/PIN    what a scheduler has sent for a source; written last
+//! ```
+
+use super::Fetched;
+use crate::machine::{is_mount_point, private_dir};
+use anyhow::{Context as _, Result, ensure};
+use container_runtime::{Mount, bind_shared, remove_tree, replace_file};
+use dray_model::ids::InstanceId;
+use dray_model::secret::{File, Source, fits_variable};
+use dray_model::spec::Container;
+use dray_proto::v1::SecretContent;
+use prost::Message as _;
+use rustix::mount::{MountFlags, mount};
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The values of each source, in the clear.
+pub(super) type Contents = BTreeMap<Source, SecretContent>;
+
+/// What a container's bundle gets of its secrets.
+#[derive(Debug, Default)]
+pub(crate) struct Provided {
+    pub(crate) mounts: Vec<Mount>,
+    /// The file with the variables, if there are any.
+    pub(crate) env: Option<PathBuf>,
+}
+
+#[derive(Debug)]
+pub(super) struct Store {
+    root: PathBuf,
+}
+
+impl Store {
+    pub(super) fn new(root: PathBuf) -> Store {
+        Store { root }
+    }
+
+    pub(super) fn cached(
+        &self,
+        id: &InstanceId,
+        container: &Container,
+        source: &Source,
+    ) -> Option<SecretContent> {
+        SecretContent::decode(fs::read(cache_file(&self.dir(id, container), source)).ok()?.as_slice()).ok()
+    }
+
+    /// Whether a container has values here, but not those that it is pinned to.
+    pub(super) fn is_outdated(&self, id: &InstanceId, container: &Container) -> bool {
+        let dir = self.dir(id, container);
+        dir.exists() && container.sources().any(|source| !cache_file(&dir, source).exists())
+    }
+
+    /// Writes everything of a container. Files that have the right content aren't touched.
+    pub(super) fn write(&self, fetched: &Fetched) -> Result<Provided> {
+        let Fetched { instance, container, root_id, contents } = fetched;
+        self.ensure_mounted()?;
+        let dir = self.dir(instance, container);
+        // If this is interrupted, the empty cache says that the files must be written again.
+        remove_tree(&dir.join("cache"))?;
+        private_dir(&dir.join("cache"))?;
+        let mut mounts = Vec::new();
+        for (number, file) in container.files.iter().enumerate() {
+            let path = dir.join(format!("file-{number}"));
+            let writer = Writer { file, content: &contents[&file.source], root_id: *root_id };
+            writer.write(&path).with_context(|| format!("write {}", file.path))?;
+            // The runtime follows no symbolic link, and `run_dir` may have one.
+            mounts.push(bind_shared(&path.canonicalize()?, file.path.as_ref(), true));
+        }
+        let variables = variables(container, contents)?;
+        replace_file(&dir.join("env"), &variables)?;
+        for (source, content) in contents {
+            replace_file(&cache_file(&dir, source), &content.encode_to_vec())?;
+        }
+        Ok(Provided { mounts, env: (!variables.is_empty()).then(|| dir.join("env")) })
+    }
+
+    pub(super) fn remove(&self, id: &InstanceId) -> io::Result<()> {
+        remove_tree(&self.root.join(id.to_string()))
+    }
+
+    fn dir(&self, id: &InstanceId, container: &Container) -> PathBuf {
+        self.root.join(id.to_string()).join(&container.name)
+    }
+
+    /// `run_dir` itself may be on a disk, or forbid programs. Linux knows `noswap` since 6.4.
+    fn ensure_mounted(&self) -> Result<()> {
+        private_dir(&self.root)?;
+        if is_mount_point(&self.root)? {
+            return Ok(());
+        }
+        let with = |options| {
+            mount("dray-secrets", &self.root, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options)
+        };
+        let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
+        mounted.with_context(|| format!("mount a tmpfs at {}", self.root.display()))
+    }
+}
+
+/// A pin covers the secret's name, its keys and their values, so it is enough to name the content.
+fn cache_file(dir: &Path, source: &Source) -> PathBuf {
+    dir.join("cache").join(format!("{:016x}", source.pin.unwrap_or_default()))
+}
+
+/// The content of [`container_runtime::Bundle::secret_env`].
+fn variables(container: &Container, contents: &Contents) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for variable in &container.env {
+        for value in variable.source.iter().flat_map(|source| contents[source].entries.values()) {
+            ensure!(
+                fits_variable(value),
+                "the value of {} is too long for a variable, or isn't text",
+                variable.name
+            );
+            bytes.extend([variable.name.as_bytes(), b"=", value, b"\0"].concat());
+        }
+    }
+    Ok(bytes)
+}
+
+/// Writes one entry of `files`.
+struct Writer<'a> {
+    file: &'a File,
+    content: &'a SecretContent,
+    root_id: u32,
+}
+
+impl Writer<'_> {
+    fn write(&self, path: &Path) -> io::Result<()> {
+        let Some(key) = &self.file.source.key else { return self.write_directory(path) };
+        let value = self.content.entries.get(key).ok_or(io::ErrorKind::NotFound)?;
+        // A mount stays with its inode, so a single file can only be overwritten.
+        if has(path, value) { Ok(()) } else { self.overwrite(path, value) }
+    }
+
+    /// Each file is replaced as a whole: a reader gets the old content or the new.
+    fn write_directory(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        self.own(dir, 0o755)?;
+        let new = dir.with_extension("new");
+        for (key, value) in self.content.entries.iter().filter(|(key, value)| !has(&dir.join(key), value)) {
+            self.overwrite(&new, value)?;
+            fs::rename(&new, dir.join(key))?;
+        }
+        for entry in fs::read_dir(dir)? {
+            let name = entry?.file_name();
+            if !self.content.entries.contains_key(name.to_string_lossy().as_ref()) {
+                fs::remove_file(dir.join(name))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn overwrite(&self, path: &Path, value: &[u8]) -> io::Result<()> {
+        let mut open = fs::File::options().write(true).create(true).truncate(false).open(path)?;
+        self.own(path, self.file.mode)?;
+        open.write_all(value)?;
+        open.set_len(value.len() as u64)?;
+        open.set_modified(UNIX_EPOCH + Duration::from_millis(self.content.changed_ms))
+    }
+
+    fn own(&self, path: &Path, mode: u32) -> io::Result<()> {
+        chown(path, Some(self.root_id + self.file.uid), Some(self.root_id + self.file.gid))?;
+        fs::set_permissions(path, Permissions::from_mode(mode))
+    }
+}
+
+fn has(path: &Path, value: &[u8]) -> bool {
+    fs::read(path).is_ok_and(|present| present == value)
+}

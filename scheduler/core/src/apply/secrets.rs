@@ -1,0 +1,194 @@
+//! Stores and deletes secrets, and lets workloads follow when a value changes. The values are encrypted already.
+
+use super::updates::put_revision;
+use super::workloads::note;
+use crate::outcome::{Reply, WorkloadChange};
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::Workload;
+use dray_model::event::Level;
+use dray_model::secret::{Kind, OnChange, PutMode, Sealed, SecretId, Source, Values};
+use dray_model::spec::{EnvVar, Template, WorkloadSpec};
+use dray_model::update::Origin;
+use dray_model::validate::{SECRET_BYTES_MAX, Violation};
+
+/// Most bytes of one secret as it is stored: base64, and room for keys, nonces and tags.
+const STORED_BYTES_MAX: usize = SECRET_BYTES_MAX * 3 / 2;
+
+/// A secret's values before and after an entry of the log.
+struct Difference<'a> {
+    id: &'a SecretId,
+    old: &'a Values,
+    new: &'a Values,
+}
+
+impl Difference<'_> {
+    /// A template in which the sources with this `onChange` mean the values that have changed.
+    fn repinned(&self, template: &Template, which: OnChange) -> Template {
+        template.with_pins(|source, on_change| {
+            let (old, new) = (source.fingerprint(self.old), source.fingerprint(self.new));
+            new.filter(|_| source.id == *self.id && on_change == which && old != new).or(source.pin)
+        })
+    }
+}
+
+pub(super) fn put(state: &mut State, id: &SecretId, given: &Values, mode: PutMode) -> Result<Reply, Refusal> {
+    let known = state.secret(id).map(|secret| secret.values.clone());
+    let (exists, old) = (known.is_some(), known.unwrap_or_default());
+    let mut new = match mode {
+        PutMode::Create if exists => return Err(Refusal::SecretExists { id: id.clone() }),
+        PutMode::Merge if !exists => return Err(Refusal::UnknownSecret { id: id.clone() }),
+        PutMode::Create | PutMode::Replace => Values::new(),
+        PutMode::Merge => old.clone(),
+    };
+    for (key, value) in given {
+        let same = old.get(key).filter(|old| old.ciphertext == value.ciphertext);
+        let changed_ms = same.map_or(state.clock_ms(), |same| same.changed_ms);
+        new.insert(key.clone(), Sealed { changed_ms, ..value.clone() });
+    }
+    check_size(&new)?;
+    if exists && old == new {
+        return Ok(Reply::Secret { change: WorkloadChange::Unchanged, effects: Vec::new() });
+    }
+    let change = if exists { WorkloadChange::Updated } else { WorkloadChange::Created };
+    state.put_secret(id, new.clone());
+    state.event(Level::Info, id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
+    let effects = follow_all(state, &Difference { id, old: &old, new: &new });
+    state.forget_former_values(id);
+    Ok(Reply::Secret { change, effects })
+}
+
+pub(super) fn delete(state: &mut State, id: &SecretId) -> Result<Reply, Refusal> {
+    state.secret(id).ok_or_else(|| Refusal::UnknownSecret { id: id.clone() })?;
+    let users = state.users_of_secret(id);
+    if !users.is_empty() {
+        return Err(Refusal::SecretInUse { id: id.clone(), users: users.join(", ") });
+    }
+    state.remove_secret(id);
+    state.event(Level::Info, id.to_string(), "Deleted", "all values are deleted".into());
+    Ok(Reply::Done)
+}
+
+/// Refuses a template that names a secret or a key that doesn't exist.
+pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Refusal> {
+    let mut violations = Vec::new();
+    for (c, container) in template.containers.iter().enumerate() {
+        let mut refuse = |list: &str, i: usize, source: &Source, problem| {
+            let field = format!("spec.template.containers[{c}].{list}[{i}].{}", source.id.kind);
+            violations.push(Violation { field, problem });
+        };
+        for (i, variable) in container.env.iter().enumerate() {
+            let Some(source) = &variable.source else { continue };
+            if let Err(problem) = values_of(state, source).and_then(|values| check_text(source, values)) {
+                refuse("env", i, source, problem);
+            }
+        }
+        for (i, file) in container.files.iter().enumerate() {
+            if let Err(problem) = values_of(state, &file.source) {
+                refuse("files", i, &file.source, problem);
+            }
+        }
+    }
+    if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+}
+
+/// Warns of passwords that a spec leaves unprotected, unless the spec before did so, too.
+pub(super) fn warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<String> {
+    let said = old.map(exposures).unwrap_or_default();
+    exposures(new).into_iter().filter(|warning| !said.contains(warning)).collect()
+}
+
+fn exposures(spec: &WorkloadSpec) -> Vec<String> {
+    let variables = spec.template.containers.iter().flat_map(|container| &container.env);
+    let warn = |EnvVar { name, .. }: &EnvVar| {
+        format!(
+            "{name} looks like a password, and is stored in plain text; `secret: NAME/KEY` keeps it encrypted (`clusterctl secret --help`)"
+        )
+    };
+    let mut found: Vec<String> = variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
+    if spec.checkpoint.is_some() && spec.template.sources().any(|source| source.id.kind == Kind::Secret) {
+        found.push(
+            "checkpoints hold the secrets in the task's memory, unencrypted, and other nodes keep copies"
+                .into(),
+        );
+    }
+    found
+}
+
+fn is_plain_password(variable: &EnvVar) -> bool {
+    const ENDINGS: [&str; 8] =
+        ["PASSWORD", "PASSWD", "_PASS", "SECRET", "TOKEN", "_KEY", "APIKEY", "PASSPHRASE"];
+    let name = variable.name.to_ascii_uppercase();
+    let is_switch = ["", "0", "1", "yes", "no", "true", "false"].contains(&variable.value.as_str());
+    !is_switch && !name.contains("PUBLIC") && ENDINGS.iter().any(|ending| name.ends_with(ending))
+}
+
+fn values_of<'s>(state: &'s State, source: &Source) -> Result<&'s Values, String> {
+    let id @ SecretId { kind, name } = &source.id;
+    let unknown = || format!("there is no {kind} {name}: make it with `clusterctl {kind} create {name}`");
+    let secret = state.secret(id).ok_or_else(unknown)?;
+    let values = source.pin.and_then(|_| secret.version(source)).unwrap_or(&secret.values);
+    let Some(missing) = source.key.as_ref().filter(|key| !values.contains_key(*key)) else {
+        return Ok(values);
+    };
+    let keys: Vec<&str> = values.keys().map(String::as_str).collect();
+    Err(format!("{id} has no key {missing:?}; its keys are: {}", keys.join(", ")))
+}
+
+fn check_text(source: &Source, values: &Values) -> Result<(), String> {
+    if source.select(values).any(|(_, value)| value.needs_file) {
+        return Err("a variable holds only text of up to 127 KiB: list this value under `files`".into());
+    }
+    Ok(())
+}
+
+/// Each request is small enough, but keys that are added one by one add up.
+fn check_size(values: &Values) -> Result<(), Refusal> {
+    if values.iter().map(|(key, value)| key.len() + value.ciphertext.len()).sum::<usize>() <= STORED_BYTES_MAX
+    {
+        return Ok(());
+    }
+    let problem = format!("would be larger than {} KiB with the keys that it has", SECRET_BYTES_MAX >> 10);
+    Err(Refusal::Invalid { violations: vec![Violation { field: "data".into(), problem }] })
+}
+
+/// Returns what becomes of each workload.
+fn follow_all(state: &mut State, difference: &Difference<'_>) -> Vec<String> {
+    let uses =
+        |workload: &&Workload| workload.spec.template.sources().any(|source| source.id == *difference.id);
+    let users: Vec<Workload> =
+        state.workloads().values().filter(|workload| !workload.deleting).filter(uses).cloned().collect();
+    let mut effects = Vec::new();
+    for workload in users {
+        let name = &workload.name;
+        let ours = workload.spec.template.sources().filter(|source| source.id == *difference.id);
+        for gone in ours.filter(|source| source.fingerprint(difference.new).is_none()) {
+            effects
+                .push(format!("workload/{name} keeps the last value of {}, which is gone", gone.reference()));
+        }
+        if state.repin(name, |template| difference.repinned(template, OnChange::Update)) {
+            effects.push(format!("workload/{name} gets the new files while it runs"));
+        }
+        effects.extend(revise(state, &workload, difference));
+    }
+    effects
+}
+
+/// Makes a revision that differs from the present one in nothing but the changed values.
+fn revise(state: &mut State, old: &Workload, difference: &Difference<'_>) -> Option<String> {
+    let name = &old.name;
+    let present = state.template(name, old.revision)?;
+    let template = difference.repinned(present, OnChange::Restart);
+    if template == **present {
+        return None;
+    }
+    // A new revision of a job would be another run.
+    if old.spec.kind.ends() {
+        return Some(format!("workload/{name} gets the new values with its next run"));
+    }
+    let (revision, etag) = (old.revision + 1, state.applied().to_string());
+    state.keep_template(name, revision, template.into());
+    put_revision(state, old, Workload { revision, etag, ..old.clone() }, Origin::Apply);
+    note(state, name, "Updated", format!("revision: {revision}, because {} has changed", difference.id));
+    Some(format!("workload/{name} is updated to revision {revision}"))
+}

@@ -1,0 +1,104 @@
+//! The cluster's secrets, who uses them, and how long earlier values are kept.
+
+use super::State;
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::secret::{Sealed, Secret, SecretId, Source, Values};
+use dray_model::spec::Template;
+use dray_model::{Task, TaskPhase, Workload};
+use std::sync::Arc;
+
+impl State {
+    /// The secrets of all kinds.
+    pub fn secrets(&self) -> impl Iterator<Item = &Secret> {
+        self.tables.secrets.values()
+    }
+
+    /// One secret.
+    pub fn secret(&self, id: &SecretId) -> Option<&Secret> {
+        self.tables.secrets.get(&id.to_string())
+    }
+
+    /// The workloads and checkpoints that need a secret, as `workload/shop`. Workloads that are being deleted need none.
+    pub fn users_of_secret(&self, id: &SecretId) -> Vec<String> {
+        let uses = |template: &Template| template.sources().any(|source| source.id == *id);
+        let needs = |workload: &&Workload| {
+            let from = workload.rollout.and_then(|rollout| rollout.from);
+            let is_needed = |revision| from == Some(revision) || self.is_run(&workload.name, revision);
+            let mut revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
+            uses(&workload.spec.template) || revisions.any(|(of, template)| is_needed(*of) && uses(template))
+        };
+        let workloads = self.workloads().values().filter(|workload| !workload.deleting).filter(needs);
+        let checkpoints =
+            self.checkpoints().values().filter(|checkpoint| uses(&checkpoint.subject.spec.template));
+        let workloads = workloads.map(|workload| format!("workload/{}", workload.name));
+        workloads.chain(checkpoints.map(|checkpoint| format!("checkpoint/{}", checkpoint.name))).collect()
+    }
+
+    /// Whether a task uses this source that a node runs, or that is moving to the node.
+    pub fn may_fetch(&self, node: &NodeName, wanted: &Source) -> bool {
+        let here = self
+            .tasks_on(node)
+            .filter(|task| task.observed.phase != TaskPhase::Stopped && !self.has_ended(task));
+        let moves = self
+            .migrations()
+            .values()
+            .filter(|migration| migration.is_undecided() && migration.target == *node);
+        let tasks = here.chain(moves.filter_map(|migration| self.task(&migration.task)));
+        let templates = tasks.filter_map(|task| self.template(&task.id.workload, task.revision));
+        // The pin isn't compared: the node may not have heard of the latest one yet.
+        templates
+            .flat_map(|template| template.sources())
+            .any(|source| (&source.id, &source.key) == (&wanted.id, &wanted.key))
+    }
+
+    /// Pretends that a secret has these keys. Only for a copy of the state in which a request is rehearsed.
+    pub fn assume_secret(&mut self, id: &SecretId, keys: &[String]) {
+        self.put_secret(id, keys.iter().map(|key| (key.clone(), Sealed::default())).collect());
+    }
+
+    /// Gives a secret these values. It keeps the earlier ones until [`State::forget_former_values`].
+    pub(crate) fn put_secret(&mut self, id: &SecretId, values: Values) {
+        let mut secret = Secret { id: id.clone(), created_ms: self.clock_ms(), values, former: Vec::new() };
+        if let Some(old) = self.tables.secrets.remove(&id.to_string()) {
+            secret.created_ms = old.created_ms;
+            secret.former = std::iter::once(old.values).chain(old.former).collect();
+        }
+        self.tables.secrets.insert(id.to_string(), secret);
+    }
+
+    pub(crate) fn remove_secret(&mut self, id: &SecretId) {
+        self.tables.secrets.remove(&id.to_string());
+    }
+
+    /// Forgets those earlier values of a secret that no workload, revision or checkpoint means.
+    pub(crate) fn forget_former_values(&mut self, id: &SecretId) {
+        let Some(secret) = self.secret(id) else { return };
+        let revisions =
+            self.tables.templates.values().flat_map(|revisions| revisions.values()).map(Arc::as_ref);
+        let specs = self.workloads().values().map(|workload| &workload.spec);
+        let specs = specs.chain(self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec));
+        let sources = revisions.chain(specs.map(|spec| &spec.template)).flat_map(Template::sources);
+        let meant: Vec<&Values> =
+            sources.filter(|source| source.id == *id).filter_map(|source| secret.version(source)).collect();
+        let former = secret.former.iter().filter(|values| meant.contains(values)).cloned().collect();
+        self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.former = former);
+    }
+
+    /// Changes the pins of all revisions of a workload while its tasks run on. Returns whether any pin is another one now.
+    pub(crate) fn repin(&mut self, name: &WorkloadName, repinned: impl Fn(&Template) -> Template) -> bool {
+        let Some(old) = self.tables.templates.get_mut(name) else { return false };
+        let new = old.iter().map(|(revision, template)| (*revision, Arc::new(repinned(template)))).collect();
+        if *old == new {
+            return false;
+        }
+        *old = new;
+        let tasks: Vec<Task> = self.tasks_of(name).cloned().collect();
+        tasks.iter().for_each(|task| self.concern_task(task));
+        true
+    }
+
+    /// A template whose sources mean for ever what they mean now.
+    pub(super) fn with_secrets_pinned(&self, template: &Template) -> Template {
+        template.with_pins(|source, _| source.fingerprint(self.secret(&source.id)?.version(source)?))
+    }
+}

@@ -1,0 +1,54 @@
+//! What scripts say about secrets. A value is a number here, which is also its fingerprint.
+
+use crate::bench::Words;
+use dray_model::secret::{File, Kind, OnChange, Sealed, Source};
+use scheduler_core::{Op, State};
+
+pub(crate) fn source(reference: &str) -> Source {
+    Source::new(Kind::Secret, reference)
+}
+
+pub(crate) fn op(words: &Words<'_>) -> Op {
+    let id = source(words.at(1)).id;
+    if words.at(0) == "unsecret" {
+        return Op::DeleteSecret { id };
+    }
+    let sealed = |value: &str| Sealed {
+        ciphertext: value.into(),
+        fingerprint: value.parse().unwrap(),
+        ..Sealed::default()
+    };
+    let pairs = words.at(2).split(',').map(|pair| pair.split_once(':').unwrap());
+    let mode = serde_json::from_value(words.key("mode").unwrap_or("Replace").into()).unwrap();
+    Op::PutSecret { id, values: pairs.map(|(key, value)| (key.into(), sealed(value))).collect(), mode }
+}
+
+pub(crate) fn files(words: &Words<'_>) -> Vec<File> {
+    let file = |(word, on_change)| {
+        Some(File {
+            path: format!("/{word}"),
+            source: source(words.key(word)?),
+            mode: 0,
+            uid: 0,
+            gid: 0,
+            on_change,
+        })
+    };
+    [("file", OnChange::Restart), ("live", OnChange::Update)].into_iter().filter_map(file).collect()
+}
+
+/// The values that a node would get for each workload's present revision, and how many earlier versions are kept.
+pub(crate) fn pins(state: &State) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (name, workload) in state.workloads() {
+        for source in state.template(name, workload.revision).unwrap().sources() {
+            let values = state.secret(&source.id).unwrap().version(source).unwrap();
+            let line = |(key, value): (_, &Sealed)| {
+                format!("{name} revision {}: {key} is {}", workload.revision, value.ciphertext)
+            };
+            lines.extend(source.select(values).map(line));
+        }
+    }
+    lines.extend(state.secrets().map(|secret| format!("{}: {} former", secret.id, secret.former.len())));
+    lines
+}

@@ -1,0 +1,141 @@
+//! The services `Secrets`, for users, and `NodeSecrets`, for agents. No error and no log line here contains a value.
+
+use super::error::of_refusal;
+use super::workloads::render_change;
+use super::{Api, WriteOptions, gone};
+use crate::auth;
+use dray_model::secret::{Entries, Kind, Secret, SecretId, Source, Values};
+use dray_model::validate::secret_violations;
+use dray_proto::convert::Invalid;
+use dray_proto::status::with_reason;
+use dray_proto::tls::Peer;
+use dray_proto::v1 as wire;
+use scheduler_core::{Op, Refusal, Reply, State};
+use tonic::{Code, Request, Response, Status};
+use wire::node_secrets_server::NodeSecrets;
+use wire::secrets_server::Secrets;
+
+#[tonic::async_trait]
+impl Secrets for Api {
+    async fn put(
+        &self,
+        request: Request<wire::PutSecretRequest>,
+    ) -> Result<Response<wire::PutSecretResponse>, Status> {
+        let request = request.into_inner();
+        let mode = request.mode().try_into()?;
+        let id = SecretId { kind: request.kind().try_into()?, name: request.name };
+        let entries: Entries = request.entries.into_iter().map(|(key, value)| (key, value.into())).collect();
+        let violations = secret_violations(&id, &entries);
+        if !violations.is_empty() {
+            return Err(Invalid { violations }.into());
+        }
+        let values = self.cluster.vault().seal(&id, &entries)?;
+        self.check_keys().await?;
+        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        let answer = self.write(Op::PutSecret { id: id.clone(), values, mode }, options, |state, reply| {
+            let Reply::Secret { change, effects } = reply else { return None };
+            let secret = Some(shown(state, state.secret(&id)?));
+            Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
+        });
+        answer.await?.map(Response::new).ok_or_else(|| gone(&id.to_string()))
+    }
+
+    async fn list(
+        &self,
+        request: Request<wire::ListSecretsRequest>,
+    ) -> Result<Response<wire::ListSecretsResponse>, Status> {
+        let kind = Kind::try_from(request.get_ref().kind())?;
+        let secrets = self.read(|state| {
+            state
+                .secrets()
+                .filter(|secret| secret.id.kind == kind)
+                .map(|secret| shown(state, secret))
+                .collect()
+        });
+        Ok(Response::new(wire::ListSecretsResponse { secrets: secrets.await? }))
+    }
+
+    async fn reveal(
+        &self,
+        request: Request<wire::SecretSource>,
+    ) -> Result<Response<wire::SecretContent>, Status> {
+        let user = Peer::of_request(&request)?;
+        let source = Source::try_from(request.into_inner())?;
+        let values = self.read(|state| Some(state.secret(&source.id)?.values.clone())).await?;
+        let content = self.content(&source, values)?;
+        tracing::info!(%user, "reveal {} {}", source.id.kind, source.reference());
+        Ok(Response::new(content))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<wire::DeleteSecretRequest>,
+    ) -> Result<Response<wire::DeleteSecretResponse>, Status> {
+        let request = request.into_inner();
+        let id = SecretId { kind: request.kind().try_into()?, name: request.name };
+        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        self.write(Op::DeleteSecret { id }, options, |_, _| Response::new(wire::DeleteSecretResponse {}))
+            .await
+    }
+}
+
+#[tonic::async_trait]
+impl NodeSecrets for Api {
+    async fn fetch(
+        &self,
+        request: Request<wire::SecretSource>,
+    ) -> Result<Response<wire::SecretContent>, Status> {
+        let node = auth::node(&request)?;
+        let source = Source::try_from(request.into_inner())?;
+        let values = self.read(|state| {
+            state.may_fetch(&node, &source).then(|| state.secret(&source.id)?.version(&source).cloned())
+        });
+        let denied =
+            || auth::denied(format!("no task of {node} uses {} {}", source.id.kind, source.reference()));
+        self.content(&source, values.await?.ok_or_else(denied)?).map(Response::new)
+    }
+}
+
+impl Api {
+    /// Decrypts what a source means of a secret's values.
+    fn content(&self, source: &Source, values: Option<Values>) -> Result<wire::SecretContent, Status> {
+        let id = &source.id;
+        let values = values.ok_or_else(|| of_refusal(Refusal::UnknownSecret { id: id.clone() }))?;
+        if let Some(key) = source.key.as_ref().filter(|key| !values.contains_key(*key)) {
+            return Err(with_reason(Code::NotFound, "UnknownKey", format!("{id} has no key {key:?}")));
+        }
+        let values = source.select(&values).map(|(key, value)| (key.clone(), value.clone())).collect();
+        let entries = self.cluster.vault().open(id, &values)?;
+        let entries = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
+        Ok(wire::SecretContent { entries, changed_ms: changed_ms(&values) })
+    }
+
+    /// Refuses to store what another scheduler couldn't decrypt.
+    async fn check_keys(&self) -> Result<(), Status> {
+        let (ours, all) = (self.cluster.vault().key_id(), self.cluster.statuses().await);
+        let Some(other) = all.iter().find(|other| other.reachable && other.secrets_key_id != ours) else {
+            return Ok(());
+        };
+        let (one, other) = (self.cluster.id(), other.id);
+        let message = format!(
+            "schedulers {one} and {other} don't have the same secrets.key: upgrade all, give them the same file, and restart them (docs/secrets.md)"
+        );
+        Err(with_reason(Code::FailedPrecondition, "SecretsKey", message))
+    }
+}
+
+/// A secret as users see it.
+fn shown(state: &State, secret: &Secret) -> wire::Secret {
+    wire::Secret {
+        kind: wire::SecretKind::from(secret.id.kind).into(),
+        name: secret.id.name.clone(),
+        keys: secret.values.keys().cloned().collect(),
+        created_ms: secret.created_ms,
+        changed_ms: changed_ms(&secret.values),
+        users: state.users_of_secret(&secret.id),
+    }
+}
+
+fn changed_ms(values: &Values) -> u64 {
+    values.values().map(|value| value.changed_ms).max().unwrap_or_default()
+}

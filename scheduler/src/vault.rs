@@ -1,0 +1,166 @@
+//! Encrypts the values of secrets before they reach the log, and decrypts them for those who may have them.
+//!
+//! The cipher is AES-256-GCM. A value's place (`secret/shop/password`) is authenticated with it, so nobody can move a value to
+//! another place. The nonce is an HMAC of place and value, as in RFC 5297's synthetic IV. So the same value in the same place
+//! always has the same ciphertext, and the replicated state can tell whether a value has changed without having the key.
+
+use anyhow::{Context as _, anyhow, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use dray_model::secret::{Entries, Sealed, SecretId, Values, fits_variable};
+use dray_proto::status::with_reason;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac::{self, HMAC_SHA256};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+use tonic::{Code, Status};
+
+/// The shortest content of a key's file.
+const KEY_BYTES_MIN: usize = 32;
+
+/// This scheduler's key, if it has one. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Vault(Option<Arc<Keys>>);
+
+/// What is derived from the key. The `Debug` of ring's keys shows only their algorithms.
+#[derive(Debug)]
+struct Keys {
+    cipher: LessSafeKey,
+    nonces: hmac::Key,
+    id: u64,
+}
+
+/// Why values can't be encrypted or decrypted.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VaultError {
+    /// The key's file is missing or empty.
+    #[error(
+        "this scheduler has no key for secrets: put the cluster's secrets.key beside its key.pem, and restart it (docs/secrets.md)"
+    )]
+    NoKey,
+    /// The value in this place doesn't fit the key.
+    #[error(
+        "{0} doesn't fit this scheduler's secrets.key: restore the key that encrypted it, or set the value again"
+    )]
+    OtherKey(String),
+}
+
+impl From<VaultError> for Status {
+    fn from(error: VaultError) -> Status {
+        with_reason(Code::FailedPrecondition, "SecretsKey", error.to_string())
+    }
+}
+
+impl Vault {
+    /// Reads the key. If the file is missing or empty, the vault refuses all values.
+    ///
+    /// # Errors
+    /// The file can't be read, or is too short for a key.
+    pub fn load(file: &Path) -> anyhow::Result<Vault> {
+        let key = match std::fs::read(file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            read => read.with_context(|| format!("read {}", file.display()))?,
+        };
+        match key.trim_ascii() {
+            [] => Ok(Vault::default()),
+            key => Vault::new(key).with_context(|| format!("use {}", file.display())),
+        }
+    }
+
+    fn new(key: &[u8]) -> anyhow::Result<Vault> {
+        ensure!(key.len() >= KEY_BYTES_MIN, "a key has at least {KEY_BYTES_MIN} bytes");
+        let derive = |purpose: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
+        let cipher =
+            UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref()).map_err(|_| anyhow!("set up AES"))?;
+        let nonces = hmac::Key::new(HMAC_SHA256, derive("nonces").as_ref());
+        let id = u64::from_le_bytes(prefix(&derive("id")));
+        Ok(Vault(Some(Arc::new(Keys { cipher: LessSafeKey::new(cipher), nonces, id }))))
+    }
+
+    /// A number that tells keys apart, and that anybody may know. Zero without a key.
+    pub fn key_id(&self) -> u64 {
+        self.0.as_ref().map_or(0, |keys| keys.id)
+    }
+
+    /// Encrypts the values of a secret.
+    ///
+    /// # Errors
+    /// There is no key.
+    pub fn seal(&self, id: &SecretId, entries: &Entries) -> Result<Values, VaultError> {
+        self.each(id, entries, |keys, place, value| keys.seal(place, value))
+    }
+
+    /// Decrypts values of a secret.
+    ///
+    /// # Errors
+    /// There is no key, or a value was encrypted with another key.
+    pub fn open(&self, id: &SecretId, values: &Values) -> Result<Entries, VaultError> {
+        self.each(id, values, Keys::open)
+    }
+
+    fn each<A, B>(
+        &self,
+        id: &SecretId,
+        values: &BTreeMap<String, A>,
+        convert: impl Fn(&Keys, &str, &A) -> Option<B>,
+    ) -> Result<BTreeMap<String, B>, VaultError> {
+        let keys = self.0.as_ref().ok_or(VaultError::NoKey)?;
+        let one = |(key, value): (&String, &A)| {
+            let place = format!("{id}/{key}");
+            Ok((key.clone(), convert(keys, &place, value).ok_or(VaultError::OtherKey(place))?))
+        };
+        values.iter().map(one).collect()
+    }
+}
+
+impl Keys {
+    fn seal(&self, place: &str, value: &[u8]) -> Option<Sealed> {
+        let hash = hmac::sign(&self.nonces, &[place.as_bytes(), b"\0", value].concat());
+        let (nonce, mut bytes) = (prefix(&hash), value.to_vec());
+        self.cipher
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(place), &mut bytes)
+            .ok()?;
+        Some(Sealed {
+            ciphertext: BASE64.encode([&nonce[..], &bytes].concat()),
+            fingerprint: u64::from_le_bytes(prefix(&hash)),
+            needs_file: !fits_variable(value),
+            changed_ms: 0,
+        })
+    }
+
+    fn open(&self, place: &str, sealed: &Sealed) -> Option<Vec<u8>> {
+        let mut bytes = BASE64.decode(&sealed.ciphertext).ok()?;
+        let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        Some(self.cipher.open_in_place(nonce, Aad::from(place), rest).ok()?.to_vec())
+    }
+}
+
+fn prefix<const N: usize>(hash: &hmac::Tag) -> [u8; N] {
+    std::array::from_fn(|i| hash.as_ref()[i])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::secret::Kind;
+
+    #[test]
+    fn a_value_opens_only_with_its_key_and_in_its_place() {
+        let id = |name: &str| SecretId { kind: Kind::Secret, name: name.into() };
+        let entries = |value: &str| Entries::from([("password".into(), value.into())]);
+        let (vault, other) = (Vault::new(&[1; 32]).unwrap(), Vault::new(&[2; 32]).unwrap());
+        let seal = |name, value| vault.seal(&id(name), &entries(value)).unwrap();
+        let sealed = seal("shop", "hunter2");
+        assert_eq!(vault.open(&id("shop"), &sealed), Ok(entries("hunter2")));
+        assert!(vault.open(&id("blog"), &sealed).is_err());
+        assert!(other.open(&id("shop"), &sealed).is_err());
+        assert_eq!(Vault::default().open(&id("shop"), &sealed), Err(VaultError::NoKey));
+        assert_eq!(seal("shop", "hunter2"), sealed);
+        for another in [seal("shop", "hunter3"), seal("blog", "hunter2")] {
+            assert_ne!(another["password"].fingerprint, sealed["password"].fingerprint);
+        }
+    }
+}
