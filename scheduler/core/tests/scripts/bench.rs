@@ -66,8 +66,11 @@ impl Bench {
         let state = State::new("10.88.0.0/16".parse().unwrap());
         let mut bench =
             Bench { state, now_ms: 1_000_000, nodes: 0, config: Config::default(), log: Vec::new() };
-        while bench.state.level() < Level::LATEST {
-            bench.apply(None, Op::RaiseLevel { to: bench.state.level().next() }).unwrap();
+        // Scripts contain indexes of the log. So three entries raise the level, however many levels there are.
+        let raise = |number| Op::RaiseLevel { to: Level::of_number(number) };
+        let rest = Op::Steps { steps: (4..=Level::LATEST.number()).map(raise).collect() };
+        for op in [raise(2), raise(3), rest] {
+            bench.apply(None, op).unwrap();
         }
         bench
     }
