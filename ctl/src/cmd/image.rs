@@ -1,5 +1,7 @@
 //! `image`: imports, lists and deletes images.
 
+pub(crate) mod build;
+
 use super::delete::{self, How};
 use super::style;
 use crate::client::{Client, Patience};
@@ -50,6 +52,8 @@ nothing uses it any more.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Build an image from a Dockerfile, and give it to the cluster
+    Build(build::Args),
     /// Import an image from an archive
     #[command(after_help = IMPORT_EXAMPLES)]
     Import {
@@ -85,9 +89,10 @@ enum Command {
 /// Runs a command of `image`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
+        Command::Build(args) => build::run(args, client, out).await?,
         Command::Import { file, name, output } => {
             let images = import(client, file, name, out).await?;
-            imported(out, images, *output)?;
+            report(out, images, "imported", *output)?;
         }
         Command::List { output } => {
             let images = object::list(client, Kind::Image, "").await?;
@@ -135,11 +140,12 @@ fn messages(
     begin.chain(pieces(file, sent, drop).map(move |chunk| message(Message::Chunk(chunk))))
 }
 
-fn imported(out: &mut Out, images: Vec<Image>, format: Format) -> anyhow::Result<()> {
+/// Prints images, and for people what was `done` with them.
+fn report(out: &mut Out, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {
             for Image { reference, digest, size_bytes, .. } in images {
-                out.line(format_args!("image/{reference} imported: {digest}, {}", bytes(size_bytes)))?;
+                out.line(format_args!("image/{reference} {done}: {digest}, {}", bytes(size_bytes)))?;
             }
         }
         Format::Json | Format::Yaml | Format::Name => {
