@@ -16,7 +16,7 @@ use dray_model::{image, is_default, sandbox, secret};
 use dray_proto::convert::Invalid;
 use dray_proto::v1 as wire;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A workload's spec that is read and written as in a manifest.
@@ -89,6 +89,8 @@ struct WorkloadSpec {
     egress: spec::Egress,
     #[serde(default, with = "Affinity")]
     affinity: spec::Affinity,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    hosts: BTreeMap<String, String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -585,6 +587,7 @@ mod tests {
             allow_from: Some(["web".parse().unwrap(), "node".parse().unwrap()].into()),
             egress: spec::Egress::None,
             affinity: spec::Affinity::Client,
+            hosts: [("db".into(), "shop-db".into())].into(),
             update: update::UpdatePolicy {
                 order: update::Order::StartFirst,
                 at_once: 2,

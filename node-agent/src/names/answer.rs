@@ -55,6 +55,22 @@ pub(super) fn answer(catalog: &Catalog, ranges: &Ranges, name: &str, kind: Recor
     }
 }
 
+/// Answers a question for a name in the `hosts` of the task that asks. `meaning` is what they say about the name.
+///
+/// Programs from Compose files listen at their own name, and call each other in order to become ready. A service's address
+/// allows neither, so these two cases get the addresses of tasks.
+pub(super) fn answer_host(catalog: &Catalog, asker: Ipv4Addr, meaning: &str, kind: RecordType) -> Answer {
+    let addresses = match (meaning.parse(), service(catalog, meaning)) {
+        (Ok(address), _) => Some(vec![address]),
+        (_, Some(own)) if own.tasks.values().any(|task| task.ip == asker) => Some(vec![asker]),
+        (_, Some(other)) if other.ready().next().is_none() && !other.tasks.is_empty() => {
+            Some(other.tasks.values().map(|task| task.ip).collect())
+        }
+        _ => find(catalog, meaning),
+    };
+    addresses.map_or(Answer::Unknown, |addresses| records(addresses, kind))
+}
+
 fn service<'a>(catalog: &'a Catalog, name: &str) -> Option<&'a Service> {
     catalog.services.get(&name.parse::<WorkloadName>().ok()?)
 }
@@ -142,6 +158,30 @@ mod tests {
             }
             other => format!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn names_in_hosts() {
+        let mut catalog = catalog();
+        let mut starting = service(&catalog, "shop").unwrap().clone();
+        starting.tasks.retain(|_, task| !task.ready);
+        catalog.services.insert("starting".parse().unwrap(), starting);
+        let ask =
+            |asker, meaning| answer_host(&catalog, Ipv4Addr::new(10, 88, 0, asker), meaning, RecordType::A);
+        for (asker, meaning, wanted) in [
+            (9, "shop", "10.89.0.2"),
+            (6, "shop", "10.88.0.6"),
+            (9, "starting", "10.88.0.6"),
+            (9, "shop-2", "10.88.0.7"),
+            (9, "192.0.2.1", "192.0.2.1"),
+        ] {
+            assert_eq!(
+                ask(asker, meaning),
+                records(vec![wanted.parse().unwrap()], RecordType::A),
+                "{meaning}"
+            );
+        }
+        assert_eq!(ask(9, "gone"), Answer::Unknown);
     }
 
     #[test]

@@ -14,12 +14,12 @@ mod forward;
 use crate::catalog::Catalog;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use answer::{Answer, Ranges, answer};
+use answer::{Answer, Ranges, answer, answer_host};
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::spec::Egress;
 use forward::Forwarder;
 use hickory_proto::op::{Metadata, ResponseCode};
-use hickory_proto::rr::Record;
+use hickory_proto::rr::{Record, RecordType};
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
@@ -102,10 +102,19 @@ impl Names {
         tasks.any(|task| task.ip == client && task.network.egress == Egress::None)
     }
 
+    /// Answers from the `hosts` of the task that asks, if they have the name.
+    fn ask_hosts(&self, client: IpAddr, name: &str, kind: RecordType) -> Option<Answer> {
+        let assignment = self.node.assignment();
+        let task = assignment.tasks.values().find(|task| task.ip == client)?;
+        let meaning = task.network.hosts.get(name.trim_end_matches('.'))?;
+        Some(answer_host(&self.catalog.known(), task.ip, meaning, kind))
+    }
+
     async fn look_up(&self, request: &Request) -> (ResponseCode, Vec<Record>) {
         let Ok(asked) = request.request_info() else { return (ResponseCode::FormErr, Vec::new()) };
         let (name, kind) = (asked.query.name(), asked.query.query_type());
-        match answer(&self.catalog.known(), &self.ranges, &name.to_string(), kind) {
+        let own = self.ask_hosts(request.src().ip(), &name.to_ascii(), kind);
+        match own.unwrap_or_else(|| answer(&self.catalog.known(), &self.ranges, &name.to_string(), kind)) {
             Answer::Records(records) => {
                 let record = |(ttl, data)| Record::from_rdata(name.into(), ttl, data);
                 (ResponseCode::NoError, records.into_iter().map(record).collect())

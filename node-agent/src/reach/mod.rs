@@ -17,7 +17,6 @@ use container_runtime::Version;
 use dray_model::assignment::TaskAssignment;
 use dray_model::catalog;
 use dray_model::ids::{InstanceId, TaskId};
-use dray_model::spec::NetworkPolicy;
 use inside::Tasks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -71,7 +70,7 @@ impl Reach {
         let found = timeout(GUARD_TIMEOUT, guarded.wait_for(knows)).await;
         let found = found.context("the node's packet filter isn't ready")??;
         match &found.failure {
-            Some(failure) if task.network != NetworkPolicy::default() => {
+            Some(failure) if task.network.needs_filter() => {
                 bail!("its network policy needs the packet filter, which this node lacks: {failure}")
             }
             _ => Ok(()),

@@ -62,6 +62,9 @@ pub struct WorkloadSpec {
     /// How a client's connections are shared out among its tasks.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub affinity: Affinity,
+    /// Names that only its own tasks know. Each means a workload, a task or an IPv4 address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<String, String>,
 }
 
 /// Who reaches a task, and whom it reaches. It can change while the task runs.
@@ -71,11 +74,19 @@ pub struct NetworkPolicy {
     pub allow_from: Option<BTreeSet<WorkloadName>>,
     /// As in [`WorkloadSpec`].
     pub egress: Egress,
+    /// As in [`WorkloadSpec`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<String, String>,
 }
 
 impl NetworkPolicy {
     /// Stands for what runs on the nodes beside Dray, and for no workload.
     pub const NODES: &str = "node";
+
+    /// Whether only a node with a packet filter can keep this policy.
+    pub fn needs_filter(&self) -> bool {
+        self.allow_from.is_some() || self.egress != Egress::All
+    }
 }
 
 /// Whom tasks reach outside of the cluster.
@@ -103,7 +114,7 @@ pub enum Affinity {
 impl WorkloadSpec {
     /// Who reaches its tasks, and whom they reach.
     pub fn network(&self) -> NetworkPolicy {
-        NetworkPolicy { allow_from: self.allow_from.clone(), egress: self.egress }
+        NetworkPolicy { allow_from: self.allow_from.clone(), egress: self.egress, hosts: self.hosts.clone() }
     }
 
     /// The spec with the defaults that depend on its kind.

@@ -79,9 +79,21 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
     check_policy(&mut found, "spec.migration.", &spec.migration);
     check_checkpoints(&mut found, spec);
     check_update(&mut found, spec.update);
+    check_hosts(&mut found, spec);
     kinds::check_kind(&mut found, spec);
     check_template(&mut found, &spec.template);
     found.0
+}
+
+fn check_hosts(found: &mut Findings, spec: &WorkloadSpec) {
+    let is_part = |part: &str| (1..=63).contains(&part.len()) && part.bytes().all(is_label_byte);
+    for (name, meaning) in &spec.hosts {
+        let field = format!("spec.hosts.{name}");
+        let is_name = name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
+        found.check(is_name, &field, format!("{name:?} is no host name: use a-z, 0-9, '-', '_' and '.'"));
+        let is_known = is_label(meaning) || meaning.parse::<std::net::Ipv4Addr>().is_ok();
+        found.check(is_known, &field, format!("{meaning:?}: name a workload, a task or an IPv4 address"));
+    }
 }
 
 fn check_update(found: &mut Findings, policy: UpdatePolicy) {

@@ -110,6 +110,7 @@ impl From<spec::NetworkPolicy> for wire::NetworkPolicy {
         wire::NetworkPolicy {
             allow_from: policy.allow_from.map(|from| wire::AllowFrom { workloads: names(from) }),
             no_egress: policy.egress == spec::Egress::None,
+            hosts: policy.hosts,
         }
     }
 }
@@ -123,6 +124,7 @@ impl TryFrom<wire::NetworkPolicy> for spec::NetworkPolicy {
         Ok(spec::NetworkPolicy {
             allow_from: policy.allow_from.map(names).transpose()?,
             egress: if policy.no_egress { spec::Egress::None } else { spec::Egress::All },
+            hosts: policy.hosts,
         })
     }
 }
@@ -152,6 +154,7 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
             cron: spec.cron.map(TryInto::try_into).transpose()?,
             allow_from: network.allow_from,
             egress: network.egress,
+            hosts: network.hosts,
             affinity: affinity(spec.client_affinity),
         })
     }
@@ -408,7 +411,7 @@ mod tests {
         serde_json::from_value(serde_json::json!({
             "kind": "service", "replicas": 0, "onNodeLoss": "wait",
             "mayBeMissing": 1,
-            "allowFrom": ["web", "node"], "egress": "none", "affinity": "client",
+            "allowFrom": ["web", "node"], "egress": "none", "affinity": "client", "hosts": {"db": "shop-db"},
             "update": {"atOnce": 2, "minReady": "0s", "deadline": "5s", "onFailure": "pause"},
             "migration": {"mode": "precopy", "timeout": "5s", "downtimeBudget": "250ms", "onTimeout": "force",
                 "bandwidth": "50Mi"},

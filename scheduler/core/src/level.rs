@@ -137,6 +137,9 @@ fn needed_by(spec: &WorkloadSpec) -> Level {
     if containers.len() > 1 || spec.template.share_processes || containers.iter().any(needs_fifth_level) {
         return Level::SECRETS;
     }
+    if !spec.hosts.is_empty() {
+        return Level::SECRETS;
+    }
     let mut ports = spec.template.containers.iter().flat_map(|container| &container.ports);
     let has_policy = spec.network() != NetworkPolicy::default() || spec.affinity != Affinity::None;
     if has_policy || ports.any(|port| port.publish.is_some()) {

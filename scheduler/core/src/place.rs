@@ -21,7 +21,7 @@ use crate::state::{State, disk, needs};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::node::Capabilities;
 use dray_model::resources::{Amounts, CpuMillis, MemoryBytes};
-use dray_model::spec::{Labels, NetworkPolicy, NodeLossPolicy, Template, WorkloadSpec};
+use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
 
 /// What a node must offer to take one task.
@@ -80,7 +80,7 @@ impl Needs {
 
     /// To start any task of a workload.
     pub(crate) fn of_spec(spec: &WorkloadSpec) -> Needs {
-        let packet_filter = spec.network() != NetworkPolicy::default();
+        let packet_filter = spec.network().needs_filter();
         Needs { packet_filter, ..Needs::of_template(&spec.template) }
     }
 
