@@ -123,7 +123,7 @@ pub(crate) async fn layers(
         .machine
         .blocking(move |machine| {
             let image = machine.images.image(&digest)?;
-            machine.images.unpack(&image, &UnpackLimits::default()).with_context(|| format!("unpack {name}"))
+            machine.images.stack(&image, &UnpackLimits::default()).with_context(|| format!("unpack {name}"))
         })
         .await
 }

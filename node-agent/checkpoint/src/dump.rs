@@ -184,7 +184,9 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     // This is needed once per process, and takes time that is better spent while the container still runs.
     withhold::prepare();
     let mut run = Run::new(spec, hooks);
-    let place = Place { network: Some(format!("/proc/{}/ns/net", spec.init).into()), ..Place::default() };
+    let mut place = Place { network: Some(format!("/proc/{}/ns/net", spec.init).into()), ..Place::default() };
+    let links = spec.logs.join("namespaces");
+    place.show_namespaces(spec.init, &links).map_err(|cause| DumpError::Directory { path: links, cause })?;
     let mut session: Session = criu.start(place).map_err(failed)?;
     let _breakpoints = QuickBreakpoints::begin();
     let criu = session.pid().cast_signed();

@@ -168,7 +168,7 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepa
         *number = Some(copy.as_raw_fd());
         inherit.push(copy);
     }
-    let place = Place { network: None, cgroups: spec.cgroups.clone(), inherit };
+    let place = Place { cgroups: spec.cgroups.clone(), inherit, ..Place::default() };
     let session =
         criu.start(place).map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
     Ok(Prepared { spec, session, _breakpoints: QuickBreakpoints::begin(), stdio: numbers })

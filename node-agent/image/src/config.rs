@@ -1,10 +1,13 @@
 //! What an image says about how to run it, as a plain value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use oci_spec::image::{Config, ConfigBuilder, ImageConfiguration};
 
 use crate::healthcheck::Healthcheck;
+
+/// How many exposed ports are listed. A short range can stand for 65,535.
+const EXPOSED_PORTS_MAX: usize = 1024;
 
 /// The execution defaults of an image. Empty means: the image says nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,34 +61,26 @@ pub enum ConfigError {
         /// The entry.
         entry: String,
     },
-    /// An entry of `ExposedPorts` that is no port.
-    #[error("exposed port `{entry}` is not a port number with tcp, udp or sctp")]
-    Port {
-        /// The entry.
-        entry: String,
-    },
-    /// A working directory that is not absolute.
-    #[error("working directory `{path}` is not absolute")]
-    WorkingDir {
-        /// The path.
-        path: String,
-    },
 }
 
 impl ImageConfig {
     pub(crate) fn from_oci(configuration: &ImageConfiguration) -> Result<Self, ConfigError> {
         let Some(config) = configuration.config() else { return Ok(Self::default()) };
-        let mut exposed_ports =
-            list(config.exposed_ports()).iter().map(|p| parse_port(p)).collect::<Result<Vec<_>, _>>()?;
-        exposed_ports.sort_unstable();
+        let exposed_ports: BTreeSet<_> = list(config.exposed_ports())
+            .iter()
+            .filter_map(|entry| parse_ports(entry))
+            .flatten()
+            .take(EXPOSED_PORTS_MAX)
+            .collect();
         Ok(Self {
-            entrypoint: list(config.entrypoint()),
+            // `ENTRYPOINT [""]` removes the entry point of the base image.
+            entrypoint: config.entrypoint().clone().filter(|words| *words != [""]).unwrap_or_default(),
             command: list(config.cmd()),
             env: list(config.env()).iter().map(|entry| parse_env(entry)).collect::<Result<_, _>>()?,
             user: config.user().clone().unwrap_or_default(),
-            working_dir: parse_working_dir(config)?,
+            working_dir: parse_working_dir(config),
             stop_signal: config.stop_signal().clone().filter(|signal| !signal.is_empty()),
-            exposed_ports,
+            exposed_ports: exposed_ports.into_iter().collect(),
             labels: config.labels().iter().flatten().map(|(k, v)| (k.clone(), v.clone())).collect(),
             // The specification doesn't know it.
             healthcheck: None,
@@ -141,22 +136,20 @@ fn parse_env(entry: &str) -> Result<(String, String), ConfigError> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-fn parse_port(entry: &str) -> Result<ExposedPort, ConfigError> {
-    let bad = || ConfigError::Port { entry: entry.to_owned() };
-    let (port, protocol) = entry.split_once('/').unwrap_or((entry, "tcp"));
-    let protocol = match protocol.to_ascii_lowercase().as_str() {
-        "tcp" => PortProtocol::Tcp,
-        "udp" => PortProtocol::Udp,
-        "sctp" => PortProtocol::Sctp,
-        _ => return Err(bad()),
-    };
-    let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(bad)?;
-    Ok(ExposedPort { port, protocol })
+/// Reads a port or a range of ports. Exposed ports are only a hint, so an entry that makes no sense is left out.
+fn parse_ports(entry: &str) -> Option<impl Iterator<Item = ExposedPort>> {
+    let (ports, protocol) = entry.split_once('/').unwrap_or((entry, "tcp"));
+    let protocols = [PortProtocol::Tcp, PortProtocol::Udp, PortProtocol::Sctp];
+    let protocol = protocols.into_iter().find(|known| known.name().eq_ignore_ascii_case(protocol))?;
+    let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+    let number = |text: &str| text.trim_matches([' ', ',']).parse::<u16>().ok();
+    Some((number(first)?.max(1)..=number(last)?).map(move |port| ExposedPort { port, protocol }))
 }
 
-fn parse_working_dir(config: &Config) -> Result<String, ConfigError> {
+/// A relative working directory begins at the root.
+fn parse_working_dir(config: &Config) -> String {
     let path = config.working_dir().clone().unwrap_or_default();
-    if path.is_empty() || path.starts_with('/') { Ok(path) } else { Err(ConfigError::WorkingDir { path }) }
+    if path.is_empty() || path.starts_with('/') { path } else { format!("/{path}") }
 }
 
 #[cfg(test)]
@@ -202,14 +195,17 @@ mod tests {
 
     #[test]
     fn nonsense_is_refused() {
-        for config in [
-            r#"{"Env":["=x"]}"#,
-            r#"{"ExposedPorts":{"0/tcp":{}}}"#,
-            r#"{"ExposedPorts":{"70000":{}}}"#,
-            r#"{"ExposedPorts":{"80/icmp":{}}}"#,
-            r#"{"WorkingDir":"relative"}"#,
-        ] {
-            assert!(parse(config).is_err(), "{config}");
-        }
+        assert!(parse(r#"{"Env":["=x"]}"#).is_err());
+    }
+
+    #[test]
+    fn what_other_engines_overlook_is_no_reason_to_refuse() {
+        let config = parse(
+            r#"{"ExposedPorts":{"33060-33061/tcp":{},"8080,/tcp":{},"0/tcp":{},"70000":{},"80/icmp":{},"$PORT":{}},
+                "WorkingDir":"app","Entrypoint":[""]}"#,
+        ).expect("a configuration");
+        let ports: Vec<_> = config.exposed_ports.iter().map(|exposed| exposed.port).collect();
+        assert_eq!(ports, [8080, 33060, 33061]);
+        assert_eq!((config.working_dir.as_str(), config.entrypoint.len()), ("/app", 0));
     }
 }

@@ -79,6 +79,8 @@ impl ImageStore {
             let image = self
                 .image(&manifest)
                 .map_err(|cause| GarbageError::Image { manifest: manifest.clone(), cause })?;
+            // The layer of an image's implied directories is named after its manifest.
+            needed.layers.insert(manifest.clone());
             needed.blobs.insert(manifest);
             needed.blobs.extend(image.blobs().map(|blob| blob.digest.clone()));
             needed.layers.extend(image.layers.into_iter().map(|layer| layer.diff_id));

@@ -9,7 +9,7 @@
 //!
 //! let store = ImageStore::open("/var/lib/dray/images")?;
 //! for imported in store.import(std::fs::File::open("redis.tar")?, &ImportOptions::default())? {
-//!     let lower_directories = store.unpack(&imported.image, &UnpackLimits::default())?;
+//!     let lower_directories = store.stack(&imported.image, &UnpackLimits::default())?;
 //! }
 //! # Ok(())
 //! # }
@@ -20,10 +20,12 @@ mod config;
 mod digest;
 mod durable;
 mod export;
+mod files;
 mod gc;
 mod healthcheck;
 mod image;
 mod import;
+mod pax;
 mod reference;
 mod store;
 mod stream;
@@ -33,6 +35,7 @@ pub use compression::Compression;
 pub use config::{ConfigError, ExposedPort, ImageConfig, PortProtocol};
 pub use digest::{Digest, DigestError};
 pub use export::ExportError;
+pub use files::Files;
 pub use gc::{Collected, GarbageError};
 pub use healthcheck::Healthcheck;
 pub use image::{Blob, Image, ImageError, Layer};

@@ -1,6 +1,6 @@
 //! Readers that watch what passes through them: hashing, limiting, and walking a tar without trusting it.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::io::{self, Read};
 use std::rc::Rc;
 
@@ -68,18 +68,22 @@ pub(crate) fn read_document(reader: impl Read, limit: u64) -> io::Result<Vec<u8>
     Ok(document)
 }
 
-/// Lets pass what it is allowed to. The allowance is small while the tar reader looks for the next entry, because it
-/// keeps extended headers in memory, and without bound while an entry's content is read.
+/// Keeps and limits what the tar reader reads while it looks for the next entry. An entry's content passes freely.
 pub(crate) struct Metered<R> {
     inner: R,
-    allowance: Rc<Cell<u64>>,
+    /// `None` while content is read.
+    headers: Rc<RefCell<Option<Vec<u8>>>>,
 }
 
 impl<R: Read> Read for Metered<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
-        let left = self.allowance.get().checked_sub(count as u64);
-        self.allowance.set(left.ok_or_else(|| io::Error::other("an entry's header is too large"))?);
+        if let Some(headers) = self.headers.borrow_mut().as_mut() {
+            headers.extend_from_slice(&buffer[..count]);
+            if headers.len() as u64 > MAX_HEADER_BYTES {
+                return Err(io::Error::other("an entry's header is too large"));
+            }
+        }
         Ok(count)
     }
 }
@@ -111,8 +115,17 @@ pub(crate) fn each_entry<R: Read, E>(
     max_entries: u64,
     mut visit: impl FnMut(&mut Entry<'_, R>) -> Result<(), E>,
 ) -> Result<(), WalkError<E>> {
-    let allowance = Rc::new(Cell::new(MAX_HEADER_BYTES));
-    let mut archive = tar::Archive::new(Metered { inner: reader, allowance: Rc::clone(&allowance) });
+    each_entry_with_headers(reader, max_entries, |entry, _| visit(entry))
+}
+
+/// Like [`each_entry`]. The visitor also gets the bytes of all headers that belong to the entry.
+pub(crate) fn each_entry_with_headers<R: Read, E>(
+    reader: R,
+    max_entries: u64,
+    mut visit: impl FnMut(&mut Entry<'_, R>, &[u8]) -> Result<(), E>,
+) -> Result<(), WalkError<E>> {
+    let headers = Rc::new(RefCell::new(Some(Vec::new())));
+    let mut archive = tar::Archive::new(Metered { inner: reader, headers: Rc::clone(&headers) });
     let mut seen = 0_u64;
     for entry in archive.entries().map_err(WalkError::Archive)? {
         let mut entry = entry.map_err(WalkError::Archive)?;
@@ -120,10 +133,9 @@ pub(crate) fn each_entry<R: Read, E>(
         if seen > max_entries {
             return Err(WalkError::Archive(io::Error::other(format!("more than {max_entries} entries"))));
         }
-        allowance.set(u64::MAX);
-        visit(&mut entry).map_err(WalkError::Visit)?;
+        visit(&mut entry, &headers.take().unwrap_or_default()).map_err(WalkError::Visit)?;
         io::copy(&mut entry, &mut io::sink()).map_err(WalkError::Archive)?;
-        allowance.set(MAX_HEADER_BYTES);
+        headers.replace(Some(Vec::new()));
     }
     io::copy(&mut archive.into_inner().inner, &mut io::sink()).map_err(WalkError::Archive)?;
     Ok(())

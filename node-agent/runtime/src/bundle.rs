@@ -74,13 +74,52 @@ pub struct IdMap {
     pub base: u32,
     /// The number of ids in the range.
     pub size: u32,
+    /// Ids of the container beyond `size`, followed by zeros. See [`IdMap::with_high`].
+    #[serde(default)]
+    high: [u32; IdMap::HIGH_MAX],
 }
 
 impl IdMap {
+    /// How many ids beyond its range a container can have.
+    pub const HIGH_MAX: usize = 32;
+    /// The first id that gives its place to a high one. Neither Debian nor systemd hands out the ids from here on.
+    const DISPLACED: u32 = 61_100;
+
     /// The usual range: 65536 ids from `base`.
     #[must_use]
     pub fn at(base: u32) -> Self {
-        Self { base, size: 65536 }
+        Self { base, size: 65536, high: [0; Self::HIGH_MAX] }
+    }
+
+    /// Also maps the first [`Self::HIGH_MAX`] of these ids that lie beyond the range. The range on the node doesn't grow:
+    /// each high id takes the place of an id from 61100 on, which the container then lacks.
+    #[must_use]
+    pub fn with_high(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
+        for id in ids {
+            if !self.has(id)
+                && (self.size..u32::MAX).contains(&id)
+                && let Some(free) = self.high.iter_mut().find(|high| **high == 0)
+            {
+                *free = id;
+            }
+        }
+        self
+    }
+
+    /// Whether the container has this user id, and this group id.
+    #[must_use]
+    pub fn has(&self, id: u32) -> bool {
+        self.extents().iter().any(|[first, _, count]| (*first..first + count).contains(&id))
+    }
+
+    /// The lines of `uid_map` (user_namespaces(7)): the first id in the container, the first on the node, and how many.
+    pub(crate) fn extents(&self) -> Vec<[u32; 3]> {
+        let high = self.high.iter().take_while(|id| **id != 0).zip(Self::DISPLACED..);
+        let Some(rest) = high.clone().last().map(|(_, place)| place + 1) else {
+            return vec![[0, self.base, self.size]];
+        };
+        let low = [[0, self.base, Self::DISPLACED], [rest, self.base + rest, self.size - rest]];
+        low.into_iter().chain(high.map(|(id, place)| [*id, self.base + place, 1])).collect()
     }
 }
 
@@ -182,6 +221,18 @@ impl Bundle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn high_ids_take_places_within_the_range() {
+        let extents = |ids: &[u32]| IdMap::at(100_000).with_high(ids.iter().copied()).extents();
+        assert_eq!(extents(&[0, 65_535, u32::MAX]), [[0, 100_000, 65_536]]);
+        assert_eq!(
+            extents(&[900_000, 70_000, 900_000]),
+            [[0, 100_000, 61_100], [61_102, 161_102, 4434], [900_000, 161_100, 1], [70_000, 161_101, 1]]
+        );
+        let full = IdMap::at(0).with_high(70_000..80_000);
+        assert!(full.has(70_031) && !full.has(70_032) && !full.has(61_131) && full.has(61_132));
+    }
 
     #[test]
     fn an_instance_id_is_one_plain_path_component() {

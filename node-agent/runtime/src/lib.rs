@@ -52,7 +52,9 @@ pub use shim::boot_ms;
 pub use shim::log::log_files;
 pub use shim::protocol::{Event, Refusal, RestoreOrder};
 pub use shim::state::{Backing, Exit, External, Hook, Phase, ProcessId, STATE_FILE, State, StateError};
-pub use spec::{Overrides, SpecError, bind_own, bind_shared, build_spec};
+pub use spec::{
+    Overrides, SpecError, bind_own, bind_shared, build_spec, open_files, scratch_tmpfs, shared_memory,
+};
 pub use sys::{share_heaps, trim_heap};
 
 /// Runs this process as a shim or an exec helper, if `args` (the program's name first) ask for one, and returns its

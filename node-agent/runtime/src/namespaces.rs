@@ -60,10 +60,11 @@ pub(crate) fn ensure_own_mounts() -> io::Result<()> {
 
 /// Maps the ids `0..size` of `pid`'s new user namespace, and opens it. Only its parent namespace's root may.
 pub(crate) fn map_ids(pid: i32, idmap: IdMap) -> Result<OwnedFd, NamespaceError> {
-    let line = format!("0 {} {}", idmap.base, idmap.size);
+    let line = |[inside, outside, count]: [u32; 3]| format!("{inside} {outside} {count}\n");
+    let lines: String = idmap.extents().into_iter().map(line).collect();
     for file in ["uid_map", "gid_map"] {
         let path = PathBuf::from(format!("/proc/{pid}/{file}"));
-        fs::write(&path, &line).map_err(|cause| NamespaceError::Map { path, cause })?;
+        fs::write(&path, &lines).map_err(|cause| NamespaceError::Map { path, cause })?;
     }
     let path = PathBuf::from(format!("/proc/{pid}/ns/user"));
     fs::File::open(&path).map(OwnedFd::from).map_err(|cause| NamespaceError::Open { path, cause })

@@ -18,9 +18,10 @@ use thiserror::Error;
 use crate::namespaces::ensure_own_mounts;
 
 /// Options that keep an upper directory valid under another overlay of equal layers: nothing in it may depend on inode
-/// numbers, file handles or data that stayed in a lower layer.
+/// numbers, file handles or data that stayed in a lower layer. A renamed directory of the image notes its former path
+/// (`redirect_dir`), which is the same on every node.
 const MOVABLE: [(&str, &str); 4] =
-    [("index", "off"), ("xino", "off"), ("metacopy", "off"), ("redirect_dir", "off")];
+    [("index", "off"), ("xino", "off"), ("metacopy", "off"), ("redirect_dir", "on")];
 
 /// The kernel takes no longer option.
 const OPTION_BYTES_MAX: usize = 255;

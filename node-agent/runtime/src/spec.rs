@@ -13,9 +13,9 @@ use crate::cgroup::Limits;
 use crate::mounts::NO_SYMLINKS;
 use crate::security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
 
-/// How many files a process may have open, if the workload doesn't say. It must be below the hard limit of every node,
-/// because a restored process gets the limit that it had, and nobody can raise a limit in a user namespace.
-const OPEN_FILES: u64 = 16_384;
+/// How many files a process may have open, if the workload doesn't say. A node whose own hard limit is lower gives
+/// that limit instead, also to a process that moves there.
+const OPEN_FILES: u64 = 65_536;
 
 /// How many processes and threads a container may have, if the workload doesn't say.
 pub(crate) const PIDS: u64 = 4096;
@@ -77,6 +77,25 @@ pub fn bind_shared(source: &Path, destination: &Path, read_only: bool) -> Mount 
     let access = if read_only { "ro" } else { "rw" };
     let options = ["bind", "nosuid", "nodev", NO_SYMLINKS, access].into_iter().chain(ids);
     mount.set_options(Some(options.map(str::to_owned).collect()));
+    mount
+}
+
+/// A directory in memory that every user may write to. Without a size it may take half of the node's memory.
+#[must_use]
+pub fn scratch_tmpfs(destination: &Path, size_bytes: Option<u64>) -> Mount {
+    let options = ["nosuid", "nodev", "mode=1777"].map(str::to_owned).into_iter();
+    let mut mount = Mount::default();
+    mount.set_destination(destination.to_owned());
+    mount.set_typ(Some("tmpfs".to_owned()));
+    mount.set_options(Some(options.chain(size_bytes.map(|bytes| format!("size={bytes}"))).collect()));
+    mount
+}
+
+/// `/dev/shm` with another size than the usual 64 MiB.
+#[must_use]
+pub fn shared_memory(size_bytes: u64) -> Mount {
+    let mut mount = scratch_tmpfs(Path::new("/dev/shm"), Some(size_bytes));
+    mount.options_mut().get_or_insert_default().push("noexec".to_owned());
     mount
 }
 
@@ -156,7 +175,10 @@ pub(crate) fn environment(image: &[String], own: &[String]) -> Result<Vec<String
 fn mounts(own: &[Mount]) -> Vec<Mount> {
     let mut mounts = get_default_mounts();
     mounts.retain(|mount| !own.iter().any(|other| other.destination() == mount.destination()));
+    let defaults = mounts.len();
     mounts.extend_from_slice(own);
+    // A mount would hide those that were made below it before.
+    mounts[defaults..].sort_by_key(|mount| mount.destination().components().count());
     mounts
 }
 
@@ -191,11 +213,16 @@ fn resources(limits: &Limits) -> LinuxResources {
 fn rlimits(own: &[PosixRlimit]) -> Vec<PosixRlimit> {
     let mut limits = own.to_vec();
     if !limits.iter().any(|limit| limit.typ() == PosixRlimitType::RlimitNofile) {
-        let files = PosixRlimitBuilder::default().typ(PosixRlimitType::RlimitNofile);
-        let files = files.soft(OPEN_FILES).hard(OPEN_FILES).build();
-        limits.push(files.unwrap_or_else(|error| unreachable!("every field is set: {error}")));
+        limits.push(open_files(OPEN_FILES));
     }
     limits
+}
+
+/// The limit of open files, soft and hard.
+#[must_use]
+pub fn open_files(count: u64) -> PosixRlimit {
+    let limit = PosixRlimitBuilder::default().typ(PosixRlimitType::RlimitNofile).soft(count).hard(count);
+    limit.build().unwrap_or_else(|error| unreachable!("every field is set: {error}"))
 }
 
 fn capabilities(overrides: &Overrides) -> Result<LinuxCapabilities, SpecError> {

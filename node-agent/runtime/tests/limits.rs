@@ -108,7 +108,7 @@ fn open_files_are_limited_within_what_the_node_has() {
     let ceiling =
         nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).expect("limit").1;
     let (_, log) = node.run(&node.script("files@1", "ulimit -n; ulimit -Hn"));
-    let usual = ceiling.min(16_384).to_string();
+    let usual = ceiling.min(65_536).to_string();
     assert_eq!(log, [usual.clone(), usual]);
     let rlimit = serde_json::json!({ "type": "RLIMIT_NOFILE", "soft": 1_000_000_000, "hard": 1_000_000_000 });
     let rlimits = vec![serde_json::from_value(rlimit).expect("a limit")];

@@ -52,6 +52,9 @@ const NETWORK: u32 = 6;
 /// compared only with those of other network namespaces, of which there is one.
 const ANOTHER: u8 = 0x40;
 
+/// How many ids of the machine a container has.
+const CONTAINER_IDS: u32 = 65_536;
+
 /// Why an image could not be changed.
 #[derive(Debug, Error)]
 pub enum ImageError {
@@ -163,7 +166,7 @@ fn new_names(image: &[u8]) -> Result<bool, &'static str> {
 /// namespace stay as they are.
 ///
 /// # Errors
-/// When the images can't be listed or changed, or map more than one range of ids.
+/// When the images can't be listed or changed, or map ids outside of one container's range.
 pub fn use_ids(images: &Path, base: u32) -> Result<(), ImageError> {
     let io = |cause| ImageError::Io { path: images.to_owned(), cause };
     for entry in fs::read_dir(images).map_err(io)? {
@@ -188,12 +191,26 @@ fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
     }
     let mut namespace = UserNamespace::decode(entry).map_err(|_| "it describes no user namespace")?;
     for map in [&mut namespace.uid_map, &mut namespace.gid_map] {
-        let [extent] = map.as_mut_slice() else { return Err("it maps more or less than one range of ids") };
-        extent.lower_first = base;
+        shift(map, base).ok_or("it maps more or less than one range of ids")?;
     }
     let entry = namespace.encode_to_vec();
     let length = u32::try_from(entry.len()).map_err(|_| "it is too long")?;
     Ok([&image[..MAGIC_BYTES], &length.to_le_bytes(), &entry].concat())
+}
+
+/// Moves a map to `base`. Its extents must follow each other on the machine, and stay within one container's range.
+fn shift(map: &mut [Extent], base: u32) -> Option<()> {
+    map.sort_by_key(|extent| extent.lower_first);
+    let former = map.first()?.lower_first;
+    let mut offset: u32 = 0;
+    for extent in map {
+        if extent.lower_first - former != offset {
+            return None;
+        }
+        extent.lower_first = base.checked_add(offset)?;
+        offset = offset.checked_add(extent.count).filter(|end| *end <= CONTAINER_IDS)?;
+    }
+    Some(())
 }
 
 /// Reads an image, changes it, and writes it if it has changed.

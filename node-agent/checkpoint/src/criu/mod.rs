@@ -8,6 +8,7 @@ pub mod image;
 pub mod launch;
 pub mod log;
 pub mod moves;
+mod namespaces;
 pub mod rpc;
 pub mod session;
 

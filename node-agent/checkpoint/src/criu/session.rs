@@ -173,6 +173,8 @@ pub struct Place {
     pub cgroups: Vec<PathBuf>,
     /// Descriptors that CRIU inherits, under the numbers that they have here.
     pub inherit: Vec<OwnedFd>,
+    /// Mounts that only CRIU sees.
+    pub(crate) mounts: Vec<sys::ChildMount>,
 }
 
 /// A running CRIU that waits for requests.
@@ -189,7 +191,7 @@ impl Place {
     pub(super) fn setup(self) -> Result<ChildSetup, SessionError> {
         let network = self.network.map(|path| open(&path, OFlags::RDONLY)).transpose()?;
         let cgroups = if self.cgroups.is_empty() { None } else { Some(visit(&self.cgroups)?) };
-        Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: Vec::new() })
+        Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts })
     }
 }
 

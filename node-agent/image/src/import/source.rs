@@ -15,8 +15,10 @@ use crate::compression::Decompressed;
 use crate::image::{Blob, MAX_DOCUMENT_BYTES};
 use crate::stream::{Entry, each_entry, read_document};
 
-/// Layout archives hold a handful of files per layer; this is far beyond any image.
+/// Layout archives hold a handful of files per layer; an archive with more entries is a root file system.
 const MAX_ARCHIVE_ENTRIES: u64 = 100_000;
+/// Only a root file system has these directories.
+const ROOT_DIRECTORIES: [&str; 7] = ["bin", "lib", "opt", "sbin", "srv", "usr", "var"];
 /// Links within an archive lead to a file in one step; more is a loop.
 const MAX_LINK_STEPS: usize = 4;
 
@@ -39,8 +41,15 @@ impl Source {
     pub(crate) fn read_archive(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
         let reader = Decompressed::new(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
-        each_entry(reader, MAX_ARCHIVE_ENTRIES, |entry| {
+        let mut seen = 0;
+        each_entry(reader, u64::MAX, |entry| {
             let path = clean_path(&String::from_utf8_lossy(&entry.path_bytes()));
+            seen += 1;
+            if seen > MAX_ARCHIVE_ENTRIES
+                || ROOT_DIRECTORIES.iter().any(|dir| Path::new(&path).starts_with(dir))
+            {
+                return Err(ImportError::NotAnImage);
+            }
             if let Some(item) = stage_entry(&path, entry, staging)? {
                 items.insert(path, item);
             }

@@ -8,6 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{Dev, FileType, Timespec, makedev};
 use tar::{EntryType, Header};
 
+use crate::pax::{Records, number};
+
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
@@ -99,6 +101,8 @@ pub(super) fn read_node(entry: &tar::Entry<'_, impl Read>) -> Result<Node, Entry
         || entry.link_name_bytes().filter(|name| !name.is_empty()).ok_or(EntryError::Field { field: "link" });
     Ok(match header.entry_type() {
         EntryType::Directory => Node::Directory,
+        // Old archives mark a directory only by its name.
+        EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => Node::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             Node::File { size: entry.size() }
         }
@@ -119,42 +123,41 @@ fn special(kind: FileType, header: &Header) -> Result<Node, EntryError> {
 }
 
 /// Reads what the header and its PAX records say; PAX wins.
-pub(super) fn read_metadata(entry: &mut tar::Entry<'_, impl Read>) -> Result<Metadata, EntryError> {
-    let mut modified = whole_seconds(entry.header())?;
-    let mut xattrs = Vec::new();
-    if let Some(records) = entry.pax_extensions().map_err(EntryError::Header)? {
-        for record in records {
-            let record = record.map_err(EntryError::Header)?;
-            if record.key_bytes() == b"mtime" {
-                modified =
-                    record.value().ok().and_then(parse_time).ok_or(EntryError::Field { field: "mtime" })?;
-            } else if let Some(name) = record.key_bytes().strip_prefix(XATTR_PREFIX) {
-                xattrs.extend(accepted_xattr(name).then(|| {
-                    (std::ffi::OsStr::from_bytes(name).to_owned(), record.value_bytes().to_owned())
-                }));
-            }
-        }
-    }
-    let header = entry.header();
+pub(super) fn read_metadata(header: &Header, records: &Records<'_>) -> Result<Metadata, EntryError> {
+    let xattr = |(key, value): (&[u8], &[u8])| {
+        let name = key.strip_prefix(XATTR_PREFIX).filter(|name| accepted_xattr(name))?;
+        Some((std::ffi::OsStr::from_bytes(name).to_owned(), value.to_owned()))
+    };
+    let raw = header.as_old();
     Ok(Metadata {
-        uid: id(header.uid(), "uid")?,
-        gid: id(header.gid(), "gid")?,
+        uid: id(or_zero(&raw.uid, header.uid()), records, "uid")?,
+        gid: id(or_zero(&raw.gid, header.gid()), records, "gid")?,
         mode: header.mode().map_err(EntryError::Header)? & 0o7777,
-        modified,
-        xattrs,
+        modified: modified(header, records).ok_or(EntryError::Field { field: "mtime" })?,
+        xattrs: records.iter().filter_map(xattr).collect(),
     })
 }
 
-fn whole_seconds(header: &Header) -> Result<Timespec, EntryError> {
-    let seconds = header.mtime().map_err(EntryError::Header)?;
-    let tv_sec = i64::try_from(seconds).map_err(|_| EntryError::Field { field: "mtime" })?;
-    Ok(Timespec { tv_sec, tv_nsec: 0 })
+/// The number in a field of the header. Some tools leave a field blank for zero.
+fn or_zero(field: &[u8], value: io::Result<u64>) -> Option<u64> {
+    value.ok().or_else(|| field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0))
+}
+
+fn modified(header: &Header, records: &Records<'_>) -> Option<Timespec> {
+    match records.get("mtime") {
+        Some(text) => parse_time(str::from_utf8(text).ok()?),
+        // GNU tar writes a time before 1970 in two's complement.
+        None => Some(Timespec {
+            tv_sec: or_zero(&header.as_old().mtime, header.mtime())?.cast_signed(),
+            tv_nsec: 0,
+        }),
+    }
 }
 
 /// The largest id means "leave as it is" to chown(2), so it is none.
-fn id(value: io::Result<u64>, field: &'static str) -> Result<u32, EntryError> {
-    let value = value.map_err(EntryError::Header)?;
-    u32::try_from(value).ok().filter(|id| *id != u32::MAX).ok_or(EntryError::Field { field })
+fn id(in_header: Option<u64>, records: &Records<'_>, field: &'static str) -> Result<u32, EntryError> {
+    let id = records.get(field).map_or(in_header, number).and_then(|id| u32::try_from(id).ok());
+    id.filter(|id| *id != u32::MAX).ok_or(EntryError::Field { field })
 }
 
 /// `trusted.overlay.*` would let an image redirect overlayfs to other paths; `security.selinux` and the like belong

@@ -6,8 +6,9 @@ use std::path::Path;
 
 use super::entry::{EntryError, Node, read_metadata, read_node, relative_path};
 use super::tree::{Place, Tree};
-use super::{LayerError, UnpackLimits};
-use crate::stream::{Entry, Limited, each_entry};
+use super::{LayerError, UnpackLimits, sparse};
+use crate::pax::Records;
+use crate::stream::{Entry, Limited, each_entry_with_headers};
 
 const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
 /// aufs' own bookkeeping, in archives of old Docker versions.
@@ -18,8 +19,8 @@ const WHITEOUT_PREFIX: &[u8] = b".wh.";
 pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> Result<(), LayerError> {
     let tree = Tree::new(root).map_err(LayerError::Begin)?;
     let mut unpacker = Unpacker { tree, bytes_left: limits.max_bytes };
-    each_entry(reader, limits.max_entries, |entry| {
-        unpacker.apply(entry).map_err(|cause| LayerError::Entry {
+    each_entry_with_headers(reader, limits.max_entries, |entry, headers| {
+        unpacker.apply(entry, headers).map_err(|cause| LayerError::Entry {
             entry: String::from_utf8_lossy(&entry.path_bytes()).into_owned(),
             cause,
         })
@@ -35,8 +36,10 @@ struct Unpacker {
 }
 
 impl Unpacker {
-    fn apply<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), EntryError> {
-        let path = relative_path(&entry.path_bytes())?;
+    fn apply<R: Read>(&mut self, entry: &mut Entry<'_, R>, headers: &[u8]) -> Result<(), EntryError> {
+        let records = Records::of_headers(headers).map_err(EntryError::Header)?;
+        let recorded = records.get("GNU.sparse.name").or_else(|| records.get("path"));
+        let path = relative_path(recorded.unwrap_or(&entry.path_bytes()))?;
         let name = path.file_name().unwrap_or_default().as_bytes();
         if name == OPAQUE_MARK {
             let place = self.tree.place(&path).map_err(io_error("find the directory"))?;
@@ -47,7 +50,7 @@ impl Unpacker {
         }
         match name.strip_prefix(WHITEOUT_PREFIX) {
             Some(hidden) => self.hide(&path, hidden),
-            None => self.create(&path, entry),
+            None => self.create(&path, entry, &records),
         }
     }
 
@@ -60,9 +63,17 @@ impl Unpacker {
         self.tree.whiteout(&place).map_err(io_error("create the whiteout"))
     }
 
-    fn create<R: Read>(&mut self, path: &Path, entry: &mut Entry<'_, R>) -> Result<(), EntryError> {
+    fn create<R: Read>(
+        &mut self,
+        path: &Path,
+        entry: &mut Entry<'_, R>,
+        records: &Records<'_>,
+    ) -> Result<(), EntryError> {
         let node = read_node(entry)?;
-        let metadata = read_metadata(entry)?;
+        if node == Node::Nothing {
+            return Ok(());
+        }
+        let metadata = read_metadata(entry.header(), records)?;
         let place = self.tree.place(path).map_err(io_error("find the directory"))?;
         match &node {
             Node::Nothing => return Ok(()),
@@ -70,7 +81,7 @@ impl Unpacker {
                 self.tree.directory(&place).map_err(io_error("create the directory"))?;
                 self.tree.time_directory(path, metadata.modified);
             }
-            Node::File { size } => self.write_file(&place, *size, entry)?,
+            Node::File { size } => self.write_file(&place, *size, entry, records)?,
             Node::Symlink { target } => {
                 self.tree.symlink(&place, target).map_err(io_error("create the symbolic link"))?;
             }
@@ -90,11 +101,18 @@ impl Unpacker {
         place: &Place,
         expected: u64,
         entry: &mut Entry<'_, R>,
+        records: &Records<'_>,
     ) -> Result<(), EntryError> {
         let mut file = self.tree.file(place).map_err(io_error("create the file"))?;
+        let has_holes = entry.header().entry_type().is_gnu_sparse();
         let mut content = Limited::new(entry, self.bytes_left);
-        let actual = io::copy(&mut content, &mut file).map_err(io_error("write the file"))?;
-        self.bytes_left -= actual;
+        let written = match sparse::pax_size(records) {
+            Some(size) => sparse::write_parts(&mut content, records, size, &mut file).map(|()| expected),
+            None if has_holes => sparse::write_without_zeros(&mut content, &file),
+            None => io::copy(&mut content, &mut file),
+        };
+        let actual = written.map_err(io_error("write the file"))?;
+        self.bytes_left = self.bytes_left.saturating_sub(actual);
         if actual == expected { Ok(()) } else { Err(EntryError::Truncated { expected, actual }) }
     }
 

@@ -6,11 +6,12 @@
 //!
 //! A layer directory is complete if it is there. It holds plain ids (a container's id range is applied at mount), and
 //! whiteouts in overlayfs' own form, so that only overlayfs as the host's root mounts it (`trusted.` attributes).
-//! Layers are shared by all images that have the same diff id; directories a layer implies without listing them
-//! therefore get 0755 and root, whatever lower layers say.
+//! Layers are shared by all images that have the same diff id. What depends on the other layers of an image is in [`stack`].
 
 mod entry;
 mod layer;
+mod sparse;
+mod stack;
 mod tree;
 
 use std::fs::File;
@@ -52,6 +53,15 @@ pub enum UnpackError {
     /// The store could not be locked.
     #[error("unpack image {image}")]
     Lock {
+        /// The image's manifest.
+        image: Digest,
+        /// The system's answer.
+        #[source]
+        cause: io::Error,
+    },
+    /// The layer of implied directories could not be made.
+    #[error("make the directories that the layers of image {image} imply")]
+    Implied {
         /// The image's manifest.
         image: Digest,
         /// The system's answer.

@@ -13,14 +13,18 @@ use std::rc::Rc;
 
 use rustix::fs::{
     AtFlags, Dev, FileType, Gid, Mode, OFlags, RawMode, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
-    chmodat, chownat, linkat, lsetxattr, makedev, mkdirat, mknodat, openat, openat2, statat, symlinkat,
-    unlinkat, utimensat,
+    chmodat, chownat, linkat, lremovexattr, lsetxattr, makedev, mkdirat, mknodat, openat, openat2, statat,
+    symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 
 use super::entry::Metadata;
+use crate::files::OPAQUE;
 
-const OPAQUE: &str = "trusted.overlay.opaque";
+/// The attribute of a directory for which its layer has no entry.
+pub(super) const IMPLIED: &str = "trusted.dray.implied";
+/// The attribute of a layer's root that says that the layer may have such directories.
+pub(super) const IMPLIES: &str = "trusted.dray.implies";
 const IMPLIED_MODE: u32 = 0o755;
 /// `openat2` answers EAGAIN when a rename anywhere could have disturbed its `..` checks.
 const MAX_RESOLVE_TRIES: usize = 64;
@@ -105,6 +109,8 @@ impl Tree {
             if self.resolve(&prefix).is_err() {
                 let place = Place { parent, name: component.as_os_str().to_owned() };
                 place.create_directory_unless_taken()?;
+                place.mark(IMPLIED)?;
+                self.place(Path::new(""))?.mark(IMPLIES)?;
             }
         }
         self.resolve(path)
@@ -114,7 +120,10 @@ impl Tree {
     pub(super) fn directory(&mut self, place: &Place) -> io::Result<()> {
         match place.occupant()? {
             Occupant::Nobody | Occupant::Whiteout => place.create_directory_unless_taken(),
-            Occupant::Directory => Ok(()),
+            Occupant::Directory => match lremovexattr(place.path(), IMPLIED) {
+                Err(Errno::NODATA) => Ok(()),
+                removed => Ok(removed?),
+            },
             Occupant::Other => {
                 self.clear(place)?;
                 place.create_directory_unless_taken()
@@ -253,7 +262,11 @@ impl Place {
     }
 
     fn make_opaque(&self) -> io::Result<()> {
-        Ok(lsetxattr(self.path(), OPAQUE, b"y", XattrFlags::empty())?)
+        self.mark(OPAQUE)
+    }
+
+    fn mark(&self, attribute: &str) -> io::Result<()> {
+        Ok(lsetxattr(self.path(), attribute, b"y", XattrFlags::empty())?)
     }
 
     /// Sets owner, mode and extended attributes, in the order in which they do not undo each other.
@@ -265,7 +278,11 @@ impl Place {
             chmodat(&*self.parent, &self.name, mode, AtFlags::empty())?;
         }
         for (name, value) in &metadata.xattrs {
-            lsetxattr(self.path(), name, value, XattrFlags::empty())?;
+            match lsetxattr(self.path(), name, value, XattrFlags::empty()) {
+                // Linux has no user attributes on links and devices. Other systems do, and their archives list them.
+                Err(Errno::PERM) if name.as_encoded_bytes().starts_with(b"user.") => {}
+                set => set?,
+            }
         }
         Ok(())
     }

@@ -56,6 +56,7 @@ pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<External>,
     let mut mounts = rootfs.below.mounts.iter();
     rootfs.below.steps.iter().try_for_each(|step| perform(root, step, &mut mounts))?;
     bundle.files.iter().try_for_each(|file| write_seed(root, file))?;
+    make_working_directory(root, bundle);
     enter(root).map_err(AssembleError::Root)?;
     let linux = bundle.spec.linux().as_ref();
     for path in linux.and_then(|linux| linux.readonly_paths().as_deref()).unwrap_or_default() {
@@ -135,6 +136,14 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError
         open.set_permissions(Permissions::from_mode(file.mode))
     };
     write().map_err(failed("write", &file.path))
+}
+
+/// Makes a working directory that the image lacks. It belongs to root, as under Docker.
+fn make_working_directory(root: BorrowedFd<'_>, bundle: &Bundle) {
+    if let Some(process) = bundle.spec.process() {
+        // If this fails, the program can't enter the directory, and that error is reported.
+        let _made = open_or_make(root, process.cwd(), Links::Followed, Kind::Directory);
+    }
 }
 
 /// Makes `root` the root directory and lets go of the old one.

@@ -1,0 +1,80 @@
+//! The extended records of a tar entry (pax(1), "pax Extended Header"). Pure.
+//!
+//! The `tar` crate ends a record at the first line feed. But file capabilities and ACLs are binary, and may contain that
+//! byte. So the records are read here, by their lengths.
+
+use std::io;
+
+use tar::{EntryType, Header};
+
+/// A tar archive consists of blocks of this size.
+pub(crate) const BLOCK_BYTES: usize = 512;
+
+/// The keys and values of one entry, in the archive's order.
+#[derive(Debug, Default)]
+pub(crate) struct Records<'a>(Vec<(&'a [u8], &'a [u8])>);
+
+impl<'a> Records<'a> {
+    /// Finds the records in the bytes between the content of one entry and the content of the next.
+    pub(crate) fn of_headers(bytes: &'a [u8]) -> io::Result<Self> {
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed extended header");
+        // The padding of the entry before comes first.
+        let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
+        while let Some((header, after)) = rest.split_at_checked(BLOCK_BYTES) {
+            let header = Header::from_byte_slice(header);
+            let size = || usize::try_from(header.entry_size().ok()?).ok().filter(|size| *size <= after.len());
+            match header.entry_type() {
+                EntryType::XHeader => {
+                    return size().and_then(|size| Self::parse(&after[..size])).ok_or_else(malformed);
+                }
+                EntryType::GNULongName | EntryType::GNULongLink => {
+                    rest = &after[size().ok_or_else(malformed)?.next_multiple_of(BLOCK_BYTES)..];
+                }
+                _ => break,
+            }
+        }
+        Ok(Self::default())
+    }
+
+    /// Each record is `LENGTH KEY=VALUE` and a line feed. The length is that of the whole record.
+    fn parse(mut bytes: &'a [u8]) -> Option<Self> {
+        let mut records = Vec::new();
+        while !bytes.is_empty() {
+            let space = bytes.iter().position(|byte| *byte == b' ')?;
+            let (record, rest) = bytes.split_at_checked(usize::try_from(number(&bytes[..space])?).ok()?)?;
+            let record = record.get(space + 1..)?.strip_suffix(b"\n")?;
+            let equals = record.iter().position(|byte| *byte == b'=')?;
+            records.push((&record[..equals], &record[equals + 1..]));
+            bytes = rest;
+        }
+        Some(Self(records))
+    }
+
+    /// The last value of a key.
+    pub(crate) fn get(&self, key: &str) -> Option<&'a [u8]> {
+        self.0.iter().rfind(|(name, _)| *name == key.as_bytes()).map(|(_, value)| *value)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        self.0.iter().copied()
+    }
+}
+
+/// Reads a decimal number.
+pub(crate) fn number(digits: &[u8]) -> Option<u64> {
+    str::from_utf8(digits).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_ends_where_its_length_says() {
+        let records = Records::parse(b"9 a=x\n\ny\n6 b==\n").expect("records");
+        assert_eq!((records.get("a"), records.get("b")), (Some(&b"x\n\ny"[..]), Some(&b"="[..])));
+        for malformed in ["0 a=b\n", "7 a=b\n", "5 a=b\n", "6 a-b\n", "a=b\n"] {
+            assert!(Records::parse(malformed.as_bytes()).is_none(), "{malformed:?}");
+        }
+    }
+}

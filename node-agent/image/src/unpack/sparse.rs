@@ -1,0 +1,90 @@
+//! Writes sparse files with their holes. The four formats are in the manual of GNU tar, "Storing Sparse Files".
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
+
+use crate::pax::{BLOCK_BYTES, Records, number};
+
+/// A block of a file system that needs no room.
+const ZEROS: [u8; 4096] = [0; 4096];
+/// How many blocks the list of a file's parts may have: 8 MiB. The list is kept in memory.
+const MAP_BLOCKS_MAX: usize = 16_384;
+
+/// The size of a file with its holes, if the entry is sparse in one of the PAX formats.
+pub(super) fn pax_size(records: &Records<'_>) -> Option<u64> {
+    number(records.get("GNU.sparse.realsize").or_else(|| records.get("GNU.sparse.size"))?)
+}
+
+/// Writes a file of a PAX format, whose content consists of the parts between the holes.
+pub(super) fn write_parts(
+    content: &mut impl Read,
+    records: &Records<'_>,
+    size: u64,
+    file: &mut File,
+) -> io::Result<()> {
+    let map = match records.get("GNU.sparse.major") {
+        Some(b"1") => read_map(content)?,
+        Some(b"0") | None => recorded_map(records).ok_or_else(malformed)?,
+        Some(_) => return Err(malformed()),
+    };
+    let mut end = 0;
+    for part in map.chunks(2) {
+        let &[offset, length] = part else { return Err(malformed()) };
+        end = offset.checked_add(length).filter(|to| offset >= end && *to <= size).ok_or_else(malformed)?;
+        file.seek(SeekFrom::Start(offset))?;
+        if io::copy(&mut content.take(length), file)? != length {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    file.set_len(size)
+}
+
+/// Writes a file of the old GNU format, whose holes the `tar` crate reads as zeros. Returns the file's size.
+pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::Result<u64> {
+    let (mut buffer, mut size) = (vec![0; 16 * ZEROS.len()], 0);
+    loop {
+        let count = content.read(&mut buffer)?;
+        if count == 0 {
+            return file.set_len(size).map(|()| size);
+        }
+        for block in buffer[..count].chunks(ZEROS.len()) {
+            if !ZEROS.starts_with(block) {
+                file.write_all_at(block, size)?;
+            }
+            size += block.len() as u64;
+        }
+    }
+}
+
+/// The offset and length of each part. Version 0.0 has a record for each number, and version 0.1 one for all.
+fn recorded_map(records: &Records<'_>) -> Option<Vec<u64>> {
+    let keys: [&[u8]; 3] = [b"GNU.sparse.offset", b"GNU.sparse.numbytes", b"GNU.sparse.map"];
+    let lists = records.iter().filter(|(key, list)| keys.contains(key) && !list.is_empty());
+    lists.flat_map(|(_, list)| list.split(|byte| *byte == b',')).map(number).collect()
+}
+
+/// The offset and length of each part in version 1.0. The content begins with them, one on each line, after the number of parts.
+fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
+    let (mut numbers, mut line) = (Vec::new(), Vec::new());
+    let mut block = [0; BLOCK_BYTES];
+    for _ in 0..MAP_BLOCKS_MAX {
+        content.read_exact(&mut block)?;
+        for byte in block {
+            if byte != b'\n' {
+                line.push(byte);
+                continue;
+            }
+            numbers.push(number(&line).ok_or_else(malformed)?);
+            line.clear();
+            if numbers.len() as u64 > numbers[0].saturating_mul(2) {
+                return Ok(numbers.split_off(1));
+            }
+        }
+    }
+    Err(malformed())
+}
+
+fn malformed() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the list of the sparse file's parts is malformed")
+}
