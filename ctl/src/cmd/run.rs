@@ -109,7 +109,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         ..Default::default()
     };
     let apply = async |channel| WorkloadsClient::new(channel).apply(request.clone()).await;
-    let applied = client.call(apply).await?;
+    let applied = match client.call(apply).await {
+        Err(refusal) if refusal.code() == Some(tonic::Code::InvalidArgument) => {
+            out.warning(format_args!("the container can't be started: {refusal}"));
+            return Ok(ExitCode::from(NOT_RUN));
+        }
+        applied => applied?,
+    };
     applied.warnings.iter().for_each(|warning| out.warning(warning));
     if args.detach {
         out.line(&name)?;

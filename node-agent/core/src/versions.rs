@@ -9,6 +9,7 @@
 //! | 1 | everything that agents had before they said which versions they speak |
 //! | 2 | the checkpoint's description lists the file locks, and the target gives back those that CRIU loses |
 //! | 3 | what a process has written to private mappings of files goes with its other memory, and not in CRIU's images |
+//! | 4 | the target's overlay shows directories of the image that the container has renamed |
 
 use dray_model::NodeName;
 use std::fmt;
@@ -17,6 +18,8 @@ use std::fmt;
 pub const FILE_LOCKS: u32 = 2;
 /// The first version that carries private pages of files.
 pub const PAGES_OF_FILES: u32 = 3;
+/// The first version that carries renamed directories of the image.
+pub const RENAMED_DIRECTORIES: u32 = 4;
 
 /// The versions that an agent speaks: all from the oldest to the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +32,7 @@ pub struct Versions {
 
 impl Versions {
     /// What this agent speaks.
-    pub const HERE: Versions = Versions { oldest: 1, newest: 3 };
+    pub const HERE: Versions = Versions { oldest: 1, newest: 4 };
 
     /// One version only. Zero stands for the first, because agents that don't name a version speak that one.
     pub fn only(version: u32) -> Versions {

@@ -44,7 +44,8 @@ pub use client::{
 };
 pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio, TerminalSize};
 pub use files::{replace_file, replace_file_durably};
-pub use oci_spec::runtime::Mount;
+pub use oci_spec::runtime::{Mount, Process as ProcessSpec};
+pub use process::{UserError, command_candidates, missing_file_capabilities, user_ids};
 pub use program::ProgramError;
 pub use removal::remove_tree;
 pub use security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};

@@ -169,3 +169,13 @@ fn layers_lie_on_top_of_each_other() {
     assert_eq!(stdout, ["/etc/passwd", "layer 40", "own"]);
     assert_eq!(stderr, ["ls: /etc/gone: No such file or directory"]);
 }
+
+#[test]
+fn a_missing_working_directory_is_made_and_a_directory_of_the_image_can_be_renamed() {
+    let node = Node::new();
+    let overrides = Overrides { cwd: Some("/srv/app".into()), ..sh("pwd; busybox mv /etc here; ls here") };
+    let bundle = node.bundle("rename@1", &overrides);
+    assert_eq!(node.run(&bundle).1, ["/srv/app", "group", "passwd"]);
+    // Where rename(2) fails, `mv` copies the files.
+    assert_eq!(std::fs::read_dir(bundle.upper_dir().join("srv/app/here")).expect("renamed").count(), 0);
+}

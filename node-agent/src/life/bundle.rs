@@ -3,14 +3,13 @@
 //! Only the directories depend on the node. So the source and the target of a migration make the same container.
 
 use super::Life;
+use super::sandbox::{behind_links, confine, id_map};
 use crate::instance::{Contents, open_volumes, runtime_id};
 use crate::machine::{Config, Machine};
 use anyhow::{Context as _, Result, bail, ensure};
-use container_image::ImageConfig;
+use container_image::{Files, ImageConfig};
 use container_network::address::host_end_name;
-use container_runtime::{
-    Bundle, IdMap, Limits, LogLimits, Mount, Overrides, SeedFile, bind_shared, build_spec,
-};
+use container_runtime::{Bundle, Limits, LogLimits, Mount, Overrides, SeedFile, bind_shared, build_spec};
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::resources::{Amounts, Quantities};
@@ -43,17 +42,21 @@ pub(super) async fn bundle(
         let provided = secrets.provide(&fetched)?;
         mounts.extend(provided.mounts);
         let own = Overrides { mounts, ..overrides(&container, &image, &own_id) };
-        let spec = build_spec(&Default::default(), &own)?;
+        let files = Files::new(&layers);
+        let spec = build_spec(&Default::default(), &confine(own, &container, files))?;
+        let idmap = Some(id_map(base, user.as_deref(), files)?);
+        let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);
+        let files = behind_links(seeds, files);
         Ok(Bundle {
             spec,
             user,
-            idmap: Some(IdMap::at(base)),
+            idmap,
             layers,
             writable_dir: machine.runtime.instance_dir(&instance).join("writable"),
             cgroup: machine.cgroups.instance(&instance),
             logs: LogLimits::default(),
             link: Some(host_end_name(&own_id.to_string())),
-            files: seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container),
+            files,
             secret_env: provided.env,
             instance,
         })
@@ -100,7 +103,7 @@ pub(super) fn stop_signal(machine: &Machine, image: Option<&ImageAssignment>) ->
     image_config(machine, image).ok()?.stop_signal
 }
 
-fn overrides(container: &Container, image: &ImageConfig, id: &InstanceId) -> Overrides {
+pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &InstanceId) -> Overrides {
     let own = !container.command.is_empty();
     let entrypoint = if own { &container.command } else { &image.entrypoint };
     let args = match (container.args.is_empty(), own) {

@@ -2,15 +2,18 @@
 
 mod adjust;
 mod bundle;
+mod check;
 mod lease;
 mod making;
 mod network;
 mod remove;
+mod sandbox;
 mod start;
 mod stop;
 mod watch;
 
 pub(crate) use adjust::adjust;
+pub(crate) use check::check;
 pub(crate) use lease::{lease, renew};
 pub(crate) use network::{Packets, connect, give_back, let_ping};
 pub(crate) use remove::remove;

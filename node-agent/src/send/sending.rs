@@ -285,6 +285,8 @@ impl Sending<'_> {
         let carry = async {
             failpoint::reach(node, "source-frozen").await?;
             version::check_dump(self.stream.version, &self.order.to, &self.subject.spec.images)?;
+            let upper = crate::instance::upper_dir(&self.source.machine, self.id);
+            version::check_renamed(self.stream.version, &self.order.to, &upper)?;
             let figures = carry::carry(self.source, self.id, &self.stream, dumped).await?;
             failpoint::reach(node, "source-sent").await?;
             anyhow::Ok(figures)

@@ -3,12 +3,14 @@
 use crate::instance::{criu_logs, disk_bytes, dump_dir, dump_room, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
+use container_checkpoint::files::Source;
 use container_checkpoint::manifest::stdio_pipes;
 use container_checkpoint::preflight::{Blocker, Needs, Report, inspect};
 use container_checkpoint::{DumpSpec, Freezer};
-use container_runtime::{Adopted, Container, State};
+use container_runtime::{Adopted, Backing, Container, State};
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Engine, Terms};
+use std::path::PathBuf;
 
 /// About how many bytes CRIU writes for each process beside its memory: for its mappings, its descriptors, and
 /// changed pages of files.
@@ -50,7 +52,16 @@ impl Subject {
     pub(crate) fn needs(&self, machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Needs> {
         let disk_bytes = disk_bytes(machine, id)?;
         let needs = Needs::of(&self.report, &self.spec.mounts, disk_bytes, &machine.about.capabilities.criu);
-        Ok(Needs { checkpoint_bytes: checkpoint_bytes(&self.report, terms.engine), ..needs })
+        let memory_bytes = needs.memory_bytes.saturating_add(self.tmpfs_bytes());
+        Ok(Needs { memory_bytes, checkpoint_bytes: checkpoint_bytes(&self.report, terms.engine), ..needs })
+    }
+
+    /// How much memory the files in the container's tmpfs mounts take. A mount that can't be read fails the move later.
+    fn tmpfs_bytes(&self) -> u64 {
+        let root = PathBuf::from(format!("/proc/{}/root", self.spec.init));
+        let mounts = self.state.externals.iter().filter(|external| external.backing == Backing::Tmpfs);
+        let pending = mounts.filter_map(|tmpfs| Source::open_tmpfs(&root, &tmpfs.path).ok()?.pending().ok());
+        pending.fold(0, |sum, pending| sum.saturating_add(pending.send_bytes))
     }
 
     /// An error if the container can't be moved. It names every reason.

@@ -1,6 +1,6 @@
 //! Chooses the version of the transfer protocol for a move, and refuses what that version can't carry.
 
-use agent_core::versions::{FILE_LOCKS, Side, Versions, agree};
+use agent_core::versions::{FILE_LOCKS, RENAMED_DIRECTORIES, Side, Versions, agree};
 use anyhow::{Result, ensure};
 use container_checkpoint::manifest::Manifest;
 use container_checkpoint::preflight::Report;
@@ -32,6 +32,27 @@ pub(super) fn check_dump(version: u32, target: &NodeName, images: &Path) -> Resu
     check_locks(version, target, held.map(|held| format!("process {}", held.process)))
 }
 
+/// Refuses a frozen container that has renamed a directory of its image, if the target would show it without its content.
+pub(super) fn check_renamed(version: u32, target: &NodeName, upper: &Path) -> Result<()> {
+    if version >= RENAMED_DIRECTORIES {
+        return Ok(());
+    }
+    let mut left = vec![upper.to_owned()];
+    while let Some(dir) = left.pop() {
+        ensure!(
+            rustix::fs::lgetxattr(&dir, "trusted.overlay.redirect", &mut [0_u8; 0][..]).is_err(),
+            "the container has renamed a directory of its image to /{}, and the agent of {target} is too old for that: \
+             upgrade Dray on {target}",
+            dir.strip_prefix(upper)?.display()
+        );
+        for entry in std::fs::read_dir(&dir)? {
+            let entry = entry?;
+            left.extend(entry.file_type()?.is_dir().then(|| entry.path()));
+        }
+    }
+    Ok(())
+}
+
 fn check_locks(version: u32, target: &NodeName, locker: Option<String>) -> Result<()> {
     let locker = locker.filter(|_| version < FILE_LOCKS).unwrap_or_default();
     ensure!(
@@ -46,6 +67,18 @@ mod tests {
     use super::*;
     use container_checkpoint::preflight::Name;
     use dray_proto::v1::TransferVersions;
+
+    #[test]
+    fn an_older_target_gets_no_renamed_directory() {
+        let (upper, target) = (tempfile::tempdir().unwrap(), "node-2".parse().unwrap());
+        let dir = upper.path().join("opt/new");
+        std::fs::create_dir_all(&dir).unwrap();
+        check_renamed(3, &target, upper.path()).unwrap();
+        rustix::fs::setxattr(dir, "trusted.overlay.redirect", b"old", rustix::fs::XattrFlags::empty())
+            .unwrap();
+        check_renamed(4, &target, upper.path()).unwrap();
+        assert!(check_renamed(3, &target, upper.path()).unwrap_err().to_string().contains("to /opt/new"));
+    }
 
     #[test]
     fn an_older_target_gets_no_locked_files() {

@@ -13,6 +13,7 @@ use crate::checkpoint::Checkpoints;
 use crate::contact::Contact;
 use crate::handle::NodeHandle;
 use crate::images::Images;
+use crate::life;
 use crate::machine::Machine;
 use crate::probe::Turns;
 use crate::receive::{self, Target};
@@ -22,6 +23,7 @@ use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::peer_server::{Peer, PeerServer};
+use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
 use dray_proto::v1::{
     CheckpointChunk, ConnectionsRequest, ConnectionsResponse, ContactRequest, ContactResponse,
     CopyVolumeRequest, CopyVolumeResponse, ExecRequest, ExecResponse, ExportVolumeRequest,
@@ -237,6 +239,17 @@ impl Peer for Agent {
     async fn offer(&self, request: Request<OfferRequest>) -> Result<Response<OfferResponse>, Status> {
         node(&request)?;
         offer::answer(&self.machine, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn check_container(
+        &self,
+        request: Request<CheckContainerRequest>,
+    ) -> Result<Response<CheckContainerResponse>, Status> {
+        scheduler(&request)?;
+        let CheckContainerRequest { container, digest } = request.into_inner();
+        let container = container.unwrap_or_default().try_into()?;
+        let found = self.machine.blocking(move |machine| life::check(machine, &container, &digest)).await;
+        found.map(Response::new).map_err(|error| failed(&error))
     }
 
     async fn connections(

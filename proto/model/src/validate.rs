@@ -3,6 +3,7 @@
 
 mod health;
 mod kinds;
+mod sandbox;
 mod secrets;
 
 pub use kinds::schedule_violations;
@@ -220,6 +221,7 @@ fn check_container(found: &mut Findings, path: &str, container: &Container) {
     check_volumes(found, path, container);
     check_host_paths(found, path, container);
     health::check_health(found, path, container);
+    sandbox::check_sandbox(found, path, container);
     secrets::check_sources(found, path, container);
 }
 

@@ -15,6 +15,7 @@ mod nodes;
 mod preflight;
 mod secrets;
 pub mod select;
+mod startable;
 mod stream;
 mod tasks;
 mod volumes;

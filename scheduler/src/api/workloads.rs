@@ -30,13 +30,18 @@ impl Workloads for Api {
         let request = request.into_inner();
         let spec = checked_workload(&request.name, &request.labels, request.spec)?;
         let name: WorkloadName = parsed(&request.name, "metadata.name")?;
+        let of_images = self.check_startable(&name, &spec.template).await?;
         let op = Op::ApplyWorkload {
             name: name.clone(),
             labels: request.labels,
             spec: Box::new(spec),
             etag: given(request.etag),
         };
-        let answer = |state: &State, reply| Response::new(applied(state, &name, reply));
+        let answer = |state: &State, reply| {
+            let mut response = applied(state, &name, reply);
+            response.warnings.extend(of_images);
+            Response::new(response)
+        };
         if !request.validate_only {
             return self
                 .write(op, WriteOptions { request_id: request.request_id, validate_only: false }, answer)

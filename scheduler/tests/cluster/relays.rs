@@ -154,6 +154,13 @@ impl Peer for FakePeer {
         not_here()
     }
 
+    async fn check_container(
+        &self,
+        _: Request<wire::CheckContainerRequest>,
+    ) -> Result<Response<wire::CheckContainerResponse>, Status> {
+        not_here()
+    }
+
     async fn contact(
         &self,
         _: Request<wire::ContactRequest>,

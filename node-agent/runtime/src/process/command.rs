@@ -39,17 +39,8 @@ impl CommandError {
 /// The path to execute for `args`, in the caller's root, relative names as seen from `directory`.
 pub(super) fn find(args: &[String], env: &[String], directory: &str) -> Result<CString, CommandError> {
     let name = args.first().filter(|name| !name.is_empty()).ok_or(CommandError::Empty)?;
-    let candidates: Vec<PathBuf> = if name.contains('/') {
-        vec![Path::new(directory).join(name)]
-    } else {
-        let path = env.iter().rev().find_map(|var| var.strip_prefix("PATH=")).unwrap_or(DEFAULT_PATH);
-        path.split(':')
-            .filter(|dir| !dir.is_empty())
-            .map(|dir| Path::new(directory).join(dir).join(name))
-            .collect()
-    };
     let mut seen_unexecutable = false;
-    for candidate in candidates {
+    for candidate in command_candidates(name, env, Path::new(directory)) {
         match executable(&candidate) {
             Some(true) => return c_string("argument", 0, &candidate.to_string_lossy()),
             Some(false) => seen_unexecutable = true,
@@ -58,6 +49,16 @@ pub(super) fn find(args: &[String], env: &[String], directory: &str) -> Result<C
     }
     let error = if seen_unexecutable { CommandError::NotExecutable } else { CommandError::NotFound };
     Err(error(name.clone()))
+}
+
+/// Where a command is looked for, in this order. `env` has the variables, and `directory` is the working directory.
+#[must_use]
+pub fn command_candidates(name: &str, env: &[String], directory: &Path) -> Vec<PathBuf> {
+    if name.contains('/') {
+        return vec![directory.join(name)];
+    }
+    let path = env.iter().rev().find_map(|var| var.strip_prefix("PATH=")).unwrap_or(DEFAULT_PATH);
+    path.split(':').filter(|dir| !dir.is_empty()).map(|dir| directory.join(dir).join(name)).collect()
 }
 
 /// Whether the file can be executed by anyone; `None` if there is none.

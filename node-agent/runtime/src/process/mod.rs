@@ -18,8 +18,11 @@ use thiserror::Error;
 
 use crate::security::{SeccompError, SeccompFilters};
 
+pub use command::command_candidates;
 pub(crate) use command::{CommandError, c_strings};
-pub(crate) use user::{Identity, UserError};
+pub use privileges::missing_file_capabilities;
+pub(crate) use user::Identity;
+pub use user::{UserError, user_ids};
 
 /// Why a program can't be run.
 #[derive(Debug, Error)]

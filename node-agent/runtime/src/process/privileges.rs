@@ -1,12 +1,29 @@
 //! Capabilities and resource limits of a container's process.
 
+use std::fs::File;
 use std::io;
 
 use caps::{CapSet, CapsHashSet};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use oci_spec::runtime::{LinuxCapabilities, PosixRlimit, PosixRlimitType};
+use oci_spec::runtime::{LinuxCapabilities, PosixRlimit, PosixRlimitType, Process};
 
 use super::{ProgramError, capability_set};
+
+/// The file capabilities without which the kernel refuses to execute `program`, as far as `process` can't have them
+/// (capabilities(7), "Safety checking for capability-dumb binaries").
+#[must_use]
+pub fn missing_file_capabilities(program: &File, process: &Process) -> Vec<String> {
+    // A `struct vfs_cap_data`: the version with the flag "effective", then permitted and inheritable bits in two halves.
+    let mut words = [[0_u8; 4]; 6];
+    let is_read = rustix::fs::fgetxattr(program, "security.capability", words.as_flattened_mut()).is_ok();
+    let [flags, low, _, high, _, root] = words.map(u32::from_le_bytes).map(u64::from);
+    let needed = if is_read && flags & 1 == 1 && root == 0 { high << 32 | low } else { 0 };
+    let lacking = &caps::all() - &CapabilitySets::of_spec(process.capabilities().as_ref()).bounding;
+    let missing = lacking.into_iter().filter(|capability| needed & capability.bitmask() != 0);
+    let mut names: Vec<_> = missing.map(|capability| capability.to_string().replace("CAP_", "")).collect();
+    names.sort();
+    names
+}
 
 /// The five sets.
 #[derive(Debug, Default)]

@@ -20,11 +20,22 @@ pub(crate) struct Identity {
 
 /// The user or group isn't known.
 #[derive(Debug, Error, PartialEq, Eq)]
-pub(crate) enum UserError {
+pub enum UserError {
+    /// No user has this name.
     #[error("user not found in image: {0} (no such name in /etc/passwd)")]
     NoUser(String),
+    /// No group has this name.
     #[error("group not found in image: {0} (no such name in /etc/group)")]
     NoGroup(String),
+}
+
+/// The user id and all group ids of `user` or `user:group`, by the contents of `/etc/passwd` and `/etc/group`.
+///
+/// # Errors
+/// When a name isn't listed.
+pub fn user_ids(user: &str, passwd: &str, group: &str) -> Result<Vec<u32>, UserError> {
+    let Identity { uid, groups, .. } = resolve(user, passwd, group)?;
+    Ok([uid].into_iter().chain(groups).collect())
 }
 
 impl Identity {

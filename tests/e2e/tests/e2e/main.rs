@@ -7,6 +7,7 @@ mod carried;
 mod checkpoints;
 mod encryption;
 mod engine;
+mod everyday;
 mod health;
 mod images;
 mod inputs;

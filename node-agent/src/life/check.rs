@@ -1,0 +1,273 @@
+//! Finds out from a container's image whether the container could start. A scheduler asks before it takes a manifest.
+//!
+//! Nothing is run or mounted. Only what is certain to fail is refused: a command in a volume may be there or not.
+
+use super::bundle::overrides;
+use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, used_ids};
+use crate::machine::Machine;
+use anyhow::{Context as _, Result};
+use container_image::{Files, ImageConfig, UnpackLimits};
+use container_runtime::{
+    IdMap, ProcessSpec, build_spec, command_candidates, missing_file_capabilities, user_ids,
+};
+use dray_model::spec::Container;
+use dray_proto::v1::{CheckContainerResponse, FieldViolation};
+use rustix::process::{Resource, getrlimit};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// How much of a script the kernel reads to find its interpreter (execve(2)).
+const SCRIPT_HEAD_BYTES: u64 = 256;
+
+/// Looks at a container and at its image, which must be on this node.
+pub(crate) fn check(
+    machine: &Machine,
+    container: &Container,
+    digest: &str,
+) -> Result<CheckContainerResponse> {
+    let image = machine.images.image(&digest.parse()?)?;
+    let layers = machine.images.stack(&image, &UnpackLimits::default())?;
+    let mut found = check_files(container, &image.config, Files::new(&layers))?;
+    let limits = container.limits.open_files.zip(getrlimit(Resource::Nofile).maximum);
+    found.warnings.extend(limits.filter(|(wanted, most)| wanted > most).map(|(wanted, most)| {
+        let node = &machine.config.name;
+        format!("limits.openFiles is {wanted}, but a process gets only {most} on {node}: raise LimitNOFILE of its agent")
+    }));
+    Ok(found)
+}
+
+fn check_files(
+    container: &Container,
+    image: &ImageConfig,
+    files: Files<'_>,
+) -> Result<CheckContainerResponse> {
+    let own = confine(overrides(container, image, &"any-0@1".parse()?), container, files);
+    let process = build_spec(&Default::default(), &own)?.process().clone().context("there is no process")?;
+    let root = Root::new(container, files);
+    let user = container.user.as_ref().unwrap_or(&image.user);
+    let ids = id_map(0, Some(user), files)?;
+    let knows_path =
+        !container.env.iter().any(|variable| variable.name == "PATH" && variable.source.is_some());
+    let mut problems = vec![
+        ("command".to_owned(), root.command_problem(&process).filter(|_| knows_path)),
+        ("user".to_owned(), root.user_problem(user, ids)?),
+        ("workingDir".to_owned(), root.real(process.cwd()).and_then(|dir| file_in_the_way(files, &dir))),
+    ];
+    problems
+        .extend(mounted_directories(container).map(|(field, dir)| (field, root.mount_problem(dir.as_ref()))));
+    let violations =
+        problems.into_iter().filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
+    let lacking = used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
+    let warning = lacking.map(|id| format!("{}; files of that id will belong to nobody", lacks(id)));
+    Ok(CheckContainerResponse { violations: violations.collect(), warnings: warning.into_iter().collect() })
+}
+
+/// The directories that a container mounts, each with its field.
+fn mounted_directories(container: &Container) -> impl Iterator<Item = (String, &String)> {
+    let lists: [(_, Vec<_>); 3] = [
+        ("volumes", container.volumes.iter().map(|volume| &volume.mount_path).collect()),
+        ("hostPaths", container.host_paths.iter().map(|host| &host.mount_path).collect()),
+        ("tmpfs", container.tmpfs.iter().map(|tmpfs| &tmpfs.mount_path).collect()),
+    ];
+    lists.into_iter().flat_map(|(list, dirs)| {
+        dirs.into_iter().enumerate().map(move |(i, dir)| (format!("{list}[{i}].mountPath"), dir))
+    })
+}
+
+/// A container's files, as far as its image tells.
+struct Root<'a> {
+    files: Files<'a>,
+    /// The mount points. What is below them is unknown.
+    covered: Vec<PathBuf>,
+}
+
+impl<'a> Root<'a> {
+    fn new(container: &Container, files: Files<'a>) -> Self {
+        let own = mounted_directories(container)
+            .map(|(_, dir)| dir)
+            .chain(container.files.iter().map(|file| &file.path));
+        let own = own.map(|path| files.resolve(path.as_ref(), &[]));
+        Root { files, covered: own.chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect() }
+    }
+
+    /// Where a path leads in the image. `None` if it leads into a mount.
+    fn real(&self, path: &Path) -> Option<PathBuf> {
+        Some(self.files.resolve(path, &self.covered))
+            .filter(|real| !self.covered.iter().any(|dir| real.starts_with(dir)))
+    }
+
+    fn command_problem(&self, process: &ProcessSpec) -> Option<String> {
+        let Some(name) = process.args().iter().flatten().next().filter(|name| !name.is_empty()) else {
+            return Some("no command: the image names none, so set `command`".into());
+        };
+        let mut problem = format!(
+            "command not found in image: {name}; {}",
+            match name.contains(' ') {
+                true => "write each word as an item of its own, or use [sh, -c, \"...\"]",
+                false => "give the path of a program that the image has",
+            }
+        );
+        for candidate in command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
+        {
+            let path = self.real(&candidate)?;
+            match self.files.metadata(&path) {
+                Some(found) if found.is_file() && found.mode() & 0o111 != 0 => {
+                    return self.program_problem(&path, process);
+                }
+                Some(_) => {
+                    problem =
+                        format!("command is not executable in image: {name}; it must be a file with mode +x")
+                }
+                None => {}
+            }
+        }
+        Some(problem)
+    }
+
+    fn program_problem(&self, path: &Path, process: &ProcessSpec) -> Option<String> {
+        let is_no_init = |arg: &String| ["--user", "--version", "--help", "--test"].contains(&arg.as_str());
+        if path.ends_with("lib/systemd/systemd") && !process.args().iter().flatten().any(is_no_init) {
+            return Some("systemd can't be the first process, because a container may neither mount nor make cgroups: \
+                set `command` to the service's own program, and give each service a container".into());
+        }
+        let missing = missing_file_capabilities(&self.files.open(path)?, process).join(", ");
+        if !missing.is_empty() {
+            return Some(format!(
+                "{} has file capabilities that the container lacks: add {missing} to \
+                `security.addCapabilities`, or remove them from the file",
+                path.display()
+            ));
+        }
+        let head = self.files.head(path, SCRIPT_HEAD_BYTES).ok()?;
+        let interpreter = interpreter(&head)?;
+        let is_missing = self.files.metadata(&self.real(&process.cwd().join(interpreter))?).is_none();
+        let advice = if interpreter.ends_with('\r') {
+            "save the script with Unix line ends"
+        } else {
+            "change the `#!` line"
+        };
+        is_missing.then(|| {
+            format!("the interpreter {interpreter:?} of {} is not in the image: {advice}", path.display())
+        })
+    }
+
+    fn user_problem(&self, user: &str, ids: IdMap) -> Result<Option<String>> {
+        if ["/etc/passwd", "/etc/group"].iter().any(|list| self.real(list.as_ref()).is_none()) {
+            return Ok(None);
+        }
+        let [passwd, group] = accounts(self.files)?;
+        Ok(match user_ids(user, &passwd, &group) {
+            Ok(needed) => needed
+                .into_iter()
+                .find(|id| !ids.has(*id))
+                .map(|id| format!("{}; choose another user", lacks(id))),
+            Err(unknown) => {
+                Some(format!("{unknown}; use a name that the image knows, or numbers such as \"1000:1000\""))
+            }
+        })
+    }
+
+    fn mount_problem(&self, dir: &Path) -> Option<String> {
+        self.real(dir.parent()?)?;
+        file_in_the_way(self.files, dir)
+    }
+}
+
+/// Why there can be no directory at a path.
+fn file_in_the_way(files: Files<'_>, dir: &Path) -> Option<String> {
+    let file = dir.ancestors().find(|path| files.metadata(path).is_some_and(|found| !found.is_dir()))?;
+    Some(format!("{} is a file in the image: choose a directory", file.display()))
+}
+
+/// The program that the first line of a script names.
+fn interpreter(head: &[u8]) -> Option<&str> {
+    let line = head.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
+    str::from_utf8(line).ok()?.split([' ', '\t', '\0']).find(|word| !word.is_empty())
+}
+
+fn lacks(id: u32) -> String {
+    format!(
+        "the container can't have the id {id}: it has up to {} ids above 65535, in place of those from 61100 on",
+        IdMap::HIGH_MAX
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    fn image() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for (path, mode, content) in [
+            ("usr/bin/sh", 0o755, ""),
+            ("usr/bin/ping", 0o755, ""),
+            ("usr/bin/script", 0o755, "#! /bin/sh -e\n"),
+            ("usr/bin/windows", 0o755, "#!/bin/sh\r\n"),
+            ("lib/systemd/systemd", 0o755, ""),
+            ("etc/passwd", 0o644, "app:x:1000680000:0::/:/bin/sh\n"),
+        ] {
+            let path = dir.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, content).unwrap();
+            fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+        }
+        symlink("usr/bin", dir.path().join("bin")).unwrap();
+        symlink("/lib/systemd/systemd", dir.path().join("bin/init")).unwrap();
+        let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
+        let flags = rustix::fs::XattrFlags::empty();
+        rustix::fs::setxattr(dir.path().join("bin/ping"), "security.capability", &net_raw, flags).unwrap();
+        dir
+    }
+
+    #[test]
+    fn only_what_is_certain_to_fail_is_refused() {
+        let dir = image();
+        let layers = [dir.path().to_owned()];
+        let volume = |path| json!([{"name": "data", "mountPath": path}]);
+        for (mut container, expected) in [
+            (json!({}), "command: no command"),
+            (json!({"command": ["script"], "user": "app", "workingDir": "/new"}), ""),
+            (json!({"command": ["./sh"], "user": "70000:80000", "workingDir": "/bin"}), ""),
+            (
+                json!({"command": ["sh -c true"]}),
+                "command: command not found in image: sh -c true; write each",
+            ),
+            (json!({"command": ["/etc/passwd"]}), "command: command is not executable"),
+            (json!({"command": ["windows"]}), "command: the interpreter \"/bin/sh\\r\""),
+            (json!({"command": ["init"]}), "command: systemd can't be the first process"),
+            (
+                json!({"command": ["ping"]}),
+                "command: /usr/bin/ping has file capabilities that the container lacks: add NET_RAW",
+            ),
+            (json!({"command": ["ping"], "security": {"addCapabilities": ["NET_RAW"]}}), ""),
+            (json!({"command": ["tool"], "volumes": volume("/usr/local")}), ""),
+            (json!({"command": ["sh"], "user": "web"}), "user: user not found"),
+            (json!({"command": ["sh"], "user": "app:web"}), "user: group not found"),
+            (json!({"command": ["sh"], "user": "61100"}), "user: the container can't have the id 61100"),
+            (json!({"command": ["sh"], "user": "web", "volumes": volume("/etc")}), ""),
+            (json!({"command": ["sh"], "workingDir": "/bin/sh/x"}), "workingDir: /usr/bin/sh is a file"),
+            (
+                json!({"command": ["sh"], "volumes": volume("/bin/ping")}),
+                "volumes[0].mountPath: /bin/ping is a file",
+            ),
+        ] {
+            container["name"] = "main".into();
+            container["image"] = "app:1".into();
+            let container = serde_json::from_value(container).unwrap();
+            let found =
+                check_files(&container, &ImageConfig::default(), Files::new(&layers)).unwrap().violations;
+            let said = found
+                .iter()
+                .map(|one| format!("{}: {}", one.field, one.problem))
+                .collect::<Vec<_>>()
+                .concat();
+            assert!(
+                said.starts_with(expected) && said.is_empty() == expected.is_empty(),
+                "{said:?}, not {expected:?}"
+            );
+        }
+    }
+}

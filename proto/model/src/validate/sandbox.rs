@@ -1,0 +1,135 @@
+//! Checks a container's `limits`, `tmpfs` and `security`.
+
+use super::{Findings, MEMORY_MAX, mount_path_problem};
+use crate::resources::MemoryBytes;
+use crate::sandbox::Security;
+use crate::spec::Container;
+
+/// The range of `limits.openFiles`. A move needs some descriptors in each process; the kernel takes no more than 2^30.
+const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
+/// Most entries of `tmpfs` in one container.
+const TMPFS_MAX: usize = 32;
+/// The smallest tmpfs: one page. For the kernel, a size of zero is no limit.
+const TMPFS_BYTES_MIN: u64 = 4096;
+
+/// The capabilities that a container may have (docs/security.md).
+const ALLOWED: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE MKNOD \
+    NET_BIND_SERVICE NET_BROADCAST NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT SYS_NICE SYS_PTRACE SYS_RESOURCE";
+
+/// All other capabilities, and why no container gets them.
+const REFUSED: [(&str, &str); 4] = [
+    ("ALL", "it includes NET_ADMIN and SYS_ADMIN; name those that the program needs"),
+    (
+        "NET_ADMIN",
+        "it opens the kernel's packet filter to the container, and a move would lose the routes and rules that it sets; \
+         use `allowFrom`, `egress` and `publish` instead",
+    ),
+    (
+        "SYS_ADMIN BPF PERFMON CHECKPOINT_RESTORE",
+        "the sandbox forbids mounts, namespaces, BPF and the like; run such a program on the node itself",
+    ),
+    (
+        "AUDIT_CONTROL AUDIT_READ BLOCK_SUSPEND LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE SYSLOG SYS_BOOT SYS_MODULE SYS_PACCT \
+         SYS_RAWIO SYS_TIME SYS_TTY_CONFIG WAKE_ALARM",
+        "it is a right over the whole node; run such a program on the node itself",
+    ),
+];
+
+pub(super) fn check_sandbox(found: &mut Findings, path: &str, container: &Container) {
+    if let Some(count) = container.limits.open_files {
+        let problem = format!("{count} is out of range: use {} to {}", OPEN_FILES.start(), OPEN_FILES.end());
+        found.check(OPEN_FILES.contains(&count), format!("{path}.limits.openFiles"), problem);
+    }
+    check_size(found, format!("{path}.limits.sharedMemory"), container.limits.shared_memory);
+    check_tmpfs(found, path, container);
+    check_capabilities(found, path, &container.security);
+}
+
+fn check_size(found: &mut Findings, field: String, size: Option<MemoryBytes>) {
+    if let Some(size) = size {
+        let fits = (TMPFS_BYTES_MIN..=MEMORY_MAX).contains(&size.0);
+        found.check(fits, field, format!("{size} is out of range: use 4Ki to 64Ti"));
+    }
+}
+
+fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
+    found.check(
+        container.tmpfs.len() <= TMPFS_MAX,
+        format!("{path}.tmpfs"),
+        format!("has more than {TMPFS_MAX} entries"),
+    );
+    let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
+    let mut taken: Vec<_> = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path)).collect();
+    for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
+        let problem = match &tmpfs.mount_path {
+            dir if dir == "/dev/shm" => {
+                Some("every container has /dev/shm: set its size by `limits.sharedMemory`".into())
+            }
+            dir if taken.contains(&dir) => {
+                Some(format!("something else is mounted at {dir:?}: choose another path"))
+            }
+            dir => mount_path_problem(dir),
+        };
+        found.check(problem.is_none(), format!("{path}.tmpfs[{i}].mountPath"), problem.unwrap_or_default());
+        check_size(found, format!("{path}.tmpfs[{i}].size"), tmpfs.size);
+        taken.push(&tmpfs.mount_path);
+    }
+}
+
+fn check_capabilities(found: &mut Findings, path: &str, security: &Security) {
+    let refusal = |name: &str| REFUSED.iter().find(|(names, _)| lists(names, name)).map(|(_, why)| why);
+    let unknown =
+        |name: &str| format!("{name:?} is no capability: use a name of capabilities(7), such as NET_RAW");
+    for (i, name) in security.add_capabilities.iter().enumerate() {
+        let problem =
+            refusal(name).map_or_else(|| unknown(name), |why| format!("no container gets {name}: {why}"));
+        found.check(lists(ALLOWED, name), format!("{path}.security.addCapabilities[{i}]"), problem);
+    }
+    for (i, name) in security.drop_capabilities.iter().enumerate() {
+        let is_known = lists(ALLOWED, name) || refusal(name).is_some();
+        found.check(is_known, format!("{path}.security.dropCapabilities[{i}]"), unknown(name));
+    }
+}
+
+/// Whether a list has a capability. People write `NET_RAW`, `CAP_NET_RAW` and `net_raw`.
+fn lists(names: &str, name: &str) -> bool {
+    let name = name.to_ascii_uppercase();
+    let short = name.strip_prefix("CAP_").filter(|short| *short != "ALL").unwrap_or(&name);
+    names.split(' ').any(|listed| listed == short)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn what_can_not_work_is_refused_by_name() {
+        let add = |name| json!({"security": {"addCapabilities": [name]}});
+        let tmpfs = |one, other| json!({"tmpfs": [{"mountPath": one}, {"mountPath": other}]});
+        for (mut container, expected) in [
+            (add("cap_net_raw"), ""),
+            (add("NET_ADMIN"), ".security.addCapabilities[0]: no container gets NET_ADMIN"),
+            (add("cap_sys_admin"), ".security.addCapabilities[0]: no container gets cap_sys_admin"),
+            (add("ALL"), ".security.addCapabilities[0]: no container gets ALL"),
+            (add(""), ".security.addCapabilities[0]: \"\" is no capability"),
+            (
+                json!({"security": {"dropCapabilities": ["all", "SYS_ADMIN", "RAW"]}}),
+                ".security.dropCapabilities[2]",
+            ),
+            (json!({"limits": {"openFiles": 3}}), ".limits.openFiles: 3 is out of range"),
+            (json!({"limits": {"sharedMemory": "1Ki"}}), ".limits.sharedMemory"),
+            (tmpfs("/run/lock", "/run"), ""),
+            (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: something else"),
+            (tmpfs("/run", "/proc/sys"), ".tmpfs[1].mountPath"),
+            (tmpfs("/run", "/dev/shm"), ".tmpfs[1].mountPath: every container has"),
+        ] {
+            container["name"] = "main".into();
+            container["image"] = "redis:7".into();
+            let mut found = Findings::default();
+            check_sandbox(&mut found, "", &serde_json::from_value(container).unwrap());
+            let said: String = found.0.iter().map(ToString::to_string).collect();
+            assert!(said.starts_with(expected) && said.is_empty() == expected.is_empty(), "{said}");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! What images from registries do every day works here, and still works after moves and in a restored checkpoint.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::wait;
+use std::process::Command;
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(30);
+
+/// Makes a root file system. busybox gives up a set-user-ID for most of its commands, but not for `ping`.
+const ROOT: &str = r"
+    mkdir -p bin etc run var suid caps home/app opt/old/inner
+    for dir in bin suid caps; do cp /bin/busybox $dir; done
+    for name in $(bin/busybox --list | grep -vx busybox); do ln -s busybox bin/$name; done
+    chmod 4755 suid/busybox
+    printf 'root:x:0:0::/:/bin/sh\napp:x:1000680000:1000680000::/home/app:/bin/sh\n' >etc/passwd
+    echo kept >opt/old/inner/file
+    chown 1000680000:197121 home/app && chmod 700 home/app
+    ln -s ../run var/run && ln -s ../run/resolve/stub.conf etc/resolv.conf
+";
+
+/// A server that starts as root and becomes another user without an exec, as memcached does.
+const SERVER: &str = r#"
+    workingDir: /srv/app, command: [sh, -c], args: ["mv /opt/old /new &&
+        dd if=/dev/urandom of=/dev/shm/large bs=1M count=70 &&
+        su app -c 'for dir in /home/app /run/app /run/app/data/cache; do echo mine >$dir/file; done' &&
+        pwd >index.html && exec httpd -f -u 1000680000:1000680000"],
+    limits: {openFiles: 2000, sharedMemory: 96Mi}, security: {addCapabilities: [NET_RAW]},
+    tmpfs: [{mountPath: /var/run/app/data/cache}, {mountPath: /var/run/app, size: 1Mi}],
+    volumes: [{name: data, mountPath: /var/run/app/data, size: 32Mi}]"#;
+
+/// Says which of the three copies of busybox may open a raw socket.
+const PINGS: &str =
+    "for dir in bin suid caps; do /$dir/busybox ping -c 1 127.0.0.1 >/dev/null 2>&1 && echo $dir; done; true";
+
+const LOCKED: &str = "command: [sleep, '9999'], user: '70000', workingDir: /work, tmpfs: [{mountPath: /tmp}],
+    security: {readOnlyRoot: true, noNewPrivileges: true, dropCapabilities: [ALL], addCapabilities: [NET_RAW]}";
+
+#[test]
+fn habits_of_images_survive_moves_and_checkpoints() -> Result<()> {
+    with("everyday", Size { schedulers: 1, nodes: 2 }, |cluster| {
+        import(cluster)?;
+        refusals(cluster)?;
+        for (name, container, look) in [("server", SERVER, server as Look), ("locked", LOCKED, locked)] {
+            let task = format!("{name}-0");
+            cluster.apply(&manifest(name, container))?;
+            let home = cluster.running(&task)?.node;
+            let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
+            wait::settled("the program to have started", SOON, || look(cluster, &task))?;
+            for target in [&away, &home] {
+                cluster.moved(&task, target)?;
+                look(cluster, &task).with_context(|| format!("after the move to {target}"))?;
+            }
+            ensure!(cluster.task(&task)?.restarts == 0, "{task} was restarted");
+            cluster.ctl(&["checkpoint", "create", &task, "--name", name, "--leave-running"])?;
+            cluster.ctl(&["checkpoint", "restore", name, "--as", &format!("{name}-copy"), "--wait"])?;
+            look(cluster, &format!("{name}-copy-0")).context("in the restored checkpoint")?;
+        }
+        Ok(())
+    })
+}
+
+type Look = fn(&Cluster, &str) -> Result<()>;
+
+fn server(cluster: &Cluster, task: &str) -> Result<()> {
+    let pings = format!("su app -c '{PINGS}'");
+    prints(
+        cluster,
+        task,
+        &[
+            ("wget -qO- 127.0.0.1", "/srv/app"),
+            ("grep Uid /proc/1/status | cut -f2", "1000680000"),
+            ("su app -c 'cat /proc/1/environ' >/dev/null 2>&1 || echo protected", "protected"),
+            ("grep 'open files' /proc/1/limits", "Max open files 2000 2000 files"),
+            ("ls /opt; cat /new/inner/file", "kept"),
+            ("stat -c %s /dev/shm/large; stat -fc %b /dev/shm /run/app", "73400320 24576 256"),
+            (
+                "stat -c %g /home/app; stat -c %U /home/app/file /run/app/file /run/app/data/cache/file",
+                "197121 app app app",
+            ),
+            ("grep -c nameserver /etc/resolv.conf", "1"),
+            (&pings, "suid caps"),
+        ],
+    )
+}
+
+fn locked(cluster: &Cluster, task: &str) -> Result<()> {
+    prints(
+        cluster,
+        task,
+        &[
+            ("id -u; pwd", "70000 /work"),
+            ("touch /file /tmp/file", "touch: /file: Read-only file system"),
+            ("grep -E 'CapBnd|NoNewPrivs' /proc/1/status", "CapBnd: 0000000000002000 NoNewPrivs: 1"),
+            (PINGS, ""),
+        ],
+    )
+}
+
+/// Runs commands in a task, and compares the words that each prints.
+fn prints(cluster: &Cluster, task: &str, table: &[(&str, &str)]) -> Result<()> {
+    let script: Vec<_> = table.iter().map(|(command, _)| format!("echo $(exec 2>&1; {command})")).collect();
+    let printed = cluster.ctl(&["exec", task, "--", "sh", "-c", &script.join("\n")])?;
+    let mut lines = printed.lines();
+    for (command, expected) in table {
+        let line = lines.next().unwrap_or_default();
+        ensure!(line == *expected, "`{command}` in {task} printed {line:?}, not {expected:?}");
+    }
+    Ok(())
+}
+
+fn refusals(cluster: &Cluster) -> Result<()> {
+    for (container, reason) in [
+        ("user: app", "no command"),
+        ("command: [sh], user: web", "user not found in image: web"),
+        ("command: [/caps/busybox]", "add NET_RAW"),
+        ("command: [sh], security: {addCapabilities: [NET_ADMIN]}", "no container gets NET_ADMIN"),
+    ] {
+        let said = cluster.ctl_refused(&["apply", "-f", "-"], manifest("never", container).as_bytes())?;
+        ensure!(said.contains(reason), "{container}: {said}");
+    }
+    ensure!(cluster.tasks()?.is_empty(), "a refused workload has tasks");
+    Ok(())
+}
+
+fn manifest(name: &str, container: &str) -> String {
+    format!(
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{kind: service,
+          migration: {{timeout: 30s, onTimeout: force}},
+          template: {{stopGrace: 0s, containers: [{{name: main, image: 'habits:1', {container}}}]}}}}}}"
+    )
+}
+
+fn import(cluster: &Cluster) -> Result<()> {
+    let (root, archive) = (tempfile::tempdir()?, tempfile::NamedTempFile::new()?);
+    let archive = archive.path().to_string_lossy();
+    let run = |script: &str| {
+        let status = Command::new("sh").args(["-ec", script]).current_dir(&root).status()?;
+        ensure!(status.success(), "{script}: {status}");
+        Ok(())
+    };
+    run(ROOT)?;
+    // What `setcap cap_net_raw=ep` writes.
+    let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
+    let flags = rustix::fs::XattrFlags::empty();
+    rustix::fs::setxattr(root.path().join("caps/busybox"), "security.capability", &net_raw, flags)?;
+    run(&format!("tar --xattrs -cf {archive} ."))?;
+    cluster.ctl(&["image", "import", &archive, "--name", "habits:1"]).map(drop)
+}
