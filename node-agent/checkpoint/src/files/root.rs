@@ -5,11 +5,13 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{
     AtFlags, Dir, Mode, OFlags, ResolveFlags, Stat, StatxAttributes, StatxFlags, fstat, fstatfs, open,
     openat2, statx,
 };
 use rustix::io::Errno;
+use rustix::mount::{OpenTreeFlags, open_tree};
 
 /// Beneath the directory and through no symlink.
 const INSIDE: ResolveFlags =
@@ -41,11 +43,14 @@ impl Root {
     /// its processes can change at any time, as they can put links below it. So no link is followed, and what is found must
     /// be a mount's own root.
     pub(super) fn mounted(container: &Path, path: &Path) -> Result<Option<Self>, Errno> {
+        let namespace = container.with_file_name("ns/mnt");
         let container = open(container, directory(), Mode::empty())?;
         let fd = openat2(&container, path, directory(), Mode::empty(), WITHIN)?;
         let is_mount = statx(&fd, "", AtFlags::EMPTY_PATH, StatxFlags::empty())?
             .stx_attributes
             .contains(StatxAttributes::MOUNT_ROOT);
+        // Without the copy, a scan refuses the tree if it meets another mount.
+        let fd = uncovered(&fd, &namespace).unwrap_or(fd);
         Ok(Some(Self::of(fd)?).filter(|root| is_mount && root.tmpfs))
     }
 
@@ -68,6 +73,19 @@ impl Root {
         let here = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         openat2(&self.fd, here, directory(), Mode::empty(), INSIDE)
     }
+}
+
+/// Opens a copy of a mount without the mounts below it, such as secrets in `/run`. The copy shows their mount points, which
+/// the target needs. Only a thread in the mount's own namespace may copy it (open_tree(2)).
+fn uncovered(mount: &OwnedFd, namespace: &Path) -> Option<OwnedFd> {
+    let namespace = std::fs::File::open(namespace).ok()?;
+    let copy = || {
+        unshare(CloneFlags::CLONE_FS).and_then(|()| setns(namespace, CloneFlags::CLONE_NEWNS)).ok()?;
+        let flags =
+            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        openat2(open_tree(mount, "", flags).ok()?, ".", directory(), Mode::empty(), INSIDE).ok()
+    };
+    std::thread::scope(|scope| scope.spawn(copy).join().ok()?)
 }
 
 fn directory() -> OFlags {

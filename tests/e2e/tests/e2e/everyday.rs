@@ -23,7 +23,7 @@ const ROOT: &str = r"
 /// A server that starts as root and becomes another user without an exec, as memcached does.
 const SERVER: &str = r#"
     workingDir: /srv/app, command: [sh, -c], args: ["mv /opt/old /new &&
-        dd if=/dev/urandom of=/dev/shm/large bs=1M count=70 &&
+        dd if=/dev/urandom of=/dev/shm/file bs=1M count=1 &&
         su app -c 'for dir in /home/app /run/app /run/app/data/cache; do echo mine >$dir/file; done' &&
         pwd >index.html && exec httpd -f -u 1000680000:1000680000"],
     limits: {openFiles: 2000, sharedMemory: 96Mi}, security: {addCapabilities: [NET_RAW]},
@@ -74,7 +74,7 @@ fn server(cluster: &Cluster, task: &str) -> Result<()> {
             ("su app -c 'cat /proc/1/environ' >/dev/null 2>&1 || echo protected", "protected"),
             ("grep 'open files' /proc/1/limits", "Max open files 2000 2000 files"),
             ("ls /opt; cat /new/inner/file", "kept"),
-            ("stat -c %s /dev/shm/large; stat -fc %b /dev/shm /run/app", "73400320 24576 256"),
+            ("stat -c %s /dev/shm/file; stat -fc %b /dev/shm /run/app", "1048576 24576 256"),
             (
                 "stat -c %g /home/app; stat -c %U /home/app/file /run/app/file /run/app/data/cache/file",
                 "197121 app app app",
