@@ -6,7 +6,7 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(cd "$here/../.." && pwd)
 readonly here root
-readonly debian=bookworm example_images=(busybox redis postgres)
+readonly debian=bookworm example_images=(busybox redis postgres nginx)
 out=$root/target/images
 
 usage() {

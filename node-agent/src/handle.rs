@@ -32,6 +32,8 @@ pub(crate) enum Message {
     Renewed,
     /// Something happened to an instance.
     Happened(InstanceId, Event),
+    /// One of an instance's several containers has begun or ended.
+    Containers(InstanceId),
     /// The shim of an instance didn't answer before. It answers now, or it is gone.
     Found(InstanceId),
     /// Another node wants to send the task of a migration. The answer is empty if this node isn't prepared for that.

@@ -30,6 +30,7 @@ const EXAMPLES: &str = "\
 Examples:
   clusterctl exec redis-0 redis-cli ping
   clusterctl exec -it redis-0 sh                             open a shell
+  clusterctl exec -c writer site-0 ls                        in one of several containers
   clusterctl exec -i redis-0 -- tar x -C /data < data.tar    send standard input to the command
 
 Everything after the task belongs to the command, with or without `--` before it. clusterctl exits
@@ -45,6 +46,9 @@ pub(crate) struct Args {
     /// Give the command a terminal
     #[arg(short, long)]
     tty: bool,
+    /// The container, if the task has several [default: the main container]
+    #[arg(short, long, value_name = "NAME")]
+    container: Option<String>,
     /// The task
     #[arg(value_name = "TASK")]
     task: String,
@@ -56,7 +60,7 @@ pub(crate) struct Args {
 impl Args {
     /// As if these had been written on the command line.
     pub(super) fn new(task: String, command: Vec<String>, stdin: bool, tty: bool) -> Args {
-        Args { stdin, tty, task, command }
+        Args { stdin, tty, container: None, task, command }
     }
 }
 
@@ -69,6 +73,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     let tty = args.tty && !no_terminal;
     let start = ExecStart {
         task: bare(Kind::Task, &args.task)?,
+        container: args.container.clone().unwrap_or_default(),
         command: args.command.clone(),
         tty,
         stdin: args.stdin,

@@ -24,6 +24,7 @@ Examples:
   clusterctl logs -f redis-0 --tail 20
   clusterctl logs redis-0 --since 10m --timestamps
   clusterctl logs redis-0 --previous        the log of the container before its last restart
+  clusterctl logs site-0 -c writer          the log of one of several containers
   clusterctl logs shop                      the logs of all tasks of this workload
   clusterctl logs -f -l app=shop            the logs of all tasks with this label
 
@@ -39,6 +40,9 @@ pub(crate) struct Args {
     /// The tasks with these labels: key=value, key!=value, key, !key, joined by commas
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "task")]
     selector: Option<String>,
+    /// The container, if the task has several [default: the main container]
+    #[arg(short, long, value_name = "NAME")]
+    container: Option<String>,
     /// Wait for more lines, and print them
     #[arg(short, long)]
     follow: bool,
@@ -62,6 +66,7 @@ impl Args {
         Args {
             task: Some(task),
             selector: None,
+            container: None,
             follow: true,
             tail: None,
             since: None,
@@ -130,6 +135,7 @@ impl<'a> Reading<'a> {
     fn new(args: &'a Args, task: String, client: &'a Client, out: &'a RefCell<&'a mut Out>) -> Reading<'a> {
         let request = LogsRequest {
             task,
+            container: args.container.clone().unwrap_or_default(),
             follow: args.follow,
             tail_lines: args.tail,
             previous: args.previous,

@@ -3,8 +3,8 @@
 use super::{ApiObject, Cells, Facts, Interest, Kind, Object};
 use crate::client::Client;
 use crate::error::CallError;
-use crate::output::describe::{fields, when};
-use crate::output::table::pairs;
+use crate::output::describe::{fields, section, when};
+use crate::output::table::{pairs, plain};
 use crate::output::text::{age, rfc3339};
 use crate::output::word::{self, title};
 use dray_model::image::name;
@@ -44,12 +44,8 @@ impl ApiObject for wire::Task {
             ready: is_ready(self),
             message: &self.message,
             restarts: self.restarts,
-            last_exit: self.last_exit.map(|exit| ExitView {
-                code: exit.code,
-                signal: exit.signal,
-                oom_killed: exit.oom_killed,
-                at: rfc3339(exit.at_ms),
-            }),
+            last_exit: self.last_exit.map(ExitView::of),
+            containers: self.containers.iter().map(ContainerView::of).collect(),
             migration: &self.migration,
             restore: &self.restore,
             suspended: &self.suspended,
@@ -81,15 +77,8 @@ impl ApiObject for wire::Task {
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
-        let exit = self.last_exit.as_ref().map(|exit| {
-            let cause = match (exit.oom_killed, exit.signal) {
-                (true, _) => " (out of memory)".to_owned(),
-                (false, 0) => String::new(),
-                (false, signal) => format!(" (signal {signal})"),
-            };
-            format!("code {}{cause}, {}", exit.code, when(exit.at_ms, now_ms))
-        });
-        Ok(fields(&[
+        let exit = self.last_exit.map(|exit| exit_text(&exit, now_ms));
+        let facts = fields(&[
             ("Name", self.id.clone()),
             ("Workload", format!("{} (revision {})", self.workload, self.revision)),
             ("Labels", pairs(&self.labels)),
@@ -107,7 +96,8 @@ impl ApiObject for wire::Task {
             ("Restores", self.restore.clone()),
             ("Suspended by", self.suspended.clone()),
             ("Created", when(self.created_ms, now_ms)),
-        ]))
+        ]);
+        Ok(facts + &containers(self, now_ms))
     }
 
     fn is_part_of(&self, kind: Kind, name: &str) -> bool {
@@ -137,11 +127,53 @@ impl ApiObject for wire::Task {
     }
 }
 
+fn exit_text(exit: &wire::Exit, now_ms: u64) -> String {
+    let cause = match (exit.oom_killed, exit.signal) {
+        (true, _) => " (out of memory)".to_owned(),
+        (false, 0) => String::new(),
+        (false, signal) => format!(" (signal {signal})"),
+    };
+    format!("code {}{cause}, {}", exit.code, when(exit.at_ms, now_ms))
+}
+
+/// A section with a row for each container. Empty for a task with one container.
+fn containers(task: &wire::Task, now_ms: u64) -> String {
+    if task.containers.is_empty() {
+        return String::new();
+    }
+    let row = |container: &wire::ContainerStatus| {
+        let init = if container.init { " (init)" } else { "" };
+        let unready = if container.running && !container.ready && !container.init { ",unready" } else { "" };
+        let exit = container.last_exit.map_or("-".into(), |exit| exit_text(&exit, now_ms));
+        vec![
+            container.name.clone() + init,
+            title(container_state(container)) + unready,
+            name(&container.image).into(),
+            exit,
+        ]
+    };
+    section(
+        "Containers",
+        &plain(&["NAME", "STATUS", "IMAGE", "LAST EXIT"], task.containers.iter().map(row).collect()),
+    )
+}
+
+fn container_state(container: &wire::ContainerStatus) -> &'static str {
+    match (container.running, container.last_exit) {
+        (true, _) => "running",
+        (false, Some(_)) => "exited",
+        (false, None) => "waiting",
+    }
+}
+
 /// The state of a task, for people: its phase, whether it can serve, its migration, and its exit code.
 pub(crate) fn status(task: &wire::Task) -> String {
     let mut status = title(word::task_phase(task.phase()));
     if task.phase() == TaskPhase::Running && task.unready {
         status.push_str(",unready");
+    }
+    if let Some(init) = task.containers.iter().find(|container| container.init && container.running) {
+        status.push_str(&format!(",init({})", init.name));
     }
     if !task.migration.is_empty() {
         status.push_str(&format!(",moving({})", task.migration));
@@ -199,6 +231,8 @@ struct TaskView<'a> {
     restarts: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_exit: Option<ExitView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    containers: Vec<ContainerView<'a>>,
     #[serde(skip_serializing_if = "str::is_empty")]
     migration: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -211,12 +245,48 @@ struct TaskView<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
+struct ContainerView<'a> {
+    name: &'a str,
+    image: &'a str,
+    init: bool,
+    state: &'static str,
+    ready: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_exit: Option<ExitView>,
+}
+
+impl ContainerView<'_> {
+    fn of(container: &wire::ContainerStatus) -> ContainerView<'_> {
+        ContainerView {
+            name: &container.name,
+            image: &container.image,
+            init: container.init,
+            state: container_state(container),
+            ready: container.ready,
+            last_exit: container.last_exit.map(ExitView::of),
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct ExitView {
     code: i32,
     #[serde(skip_serializing_if = "is_zero")]
     signal: i32,
     oom_killed: bool,
     at: String,
+}
+
+impl ExitView {
+    fn of(exit: wire::Exit) -> ExitView {
+        ExitView {
+            code: exit.code,
+            signal: exit.signal,
+            oom_killed: exit.oom_killed,
+            at: rfc3339(exit.at_ms),
+        }
+    }
 }
 
 fn is_zero(number: &i32) -> bool {

@@ -61,9 +61,11 @@ impl ApiObject for wire::Workload {
 
     fn cells(&self, now_ms: u64) -> Cells {
         let spec = self.spec.clone().unwrap_or_default();
-        let container =
-            spec.template.as_ref().and_then(|t| t.containers.first().cloned()).unwrap_or_default();
-        let requests = requested(&container);
+        let containers = spec.template.iter().flat_map(|template| &template.containers);
+        let lasting = || containers.clone().filter(|container| !container.init);
+        let sum = |of: fn(wire::Quantities) -> Option<u64>| {
+            lasting().map(requested).filter_map(of).reduce(u64::saturating_add)
+        };
         let kind = word::workload_kind(spec.kind());
         let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
         let doing = match () {
@@ -83,10 +85,11 @@ impl ApiObject for wire::Workload {
             self.revision.to_string(),
             age(self.created_ms, now_ms),
         ];
-        let cpu = requests.cpu_millis.map(cpu).unwrap_or_default();
-        let memory = requests.memory_bytes.map(bytes).unwrap_or_default();
-        let (address, ports) = (self.service_ip.clone(), ports(&container));
-        (narrow, vec![address, ports, container.image, cpu, memory, pairs(&self.labels)])
+        let cpu = sum(|asked| asked.cpu_millis).map(cpu).unwrap_or_default();
+        let memory = sum(|asked| asked.memory_bytes).map(bytes).unwrap_or_default();
+        let (address, ports) = (self.service_ip.clone(), ports(&spec));
+        let images = lasting().map(|container| container.image.as_str()).collect::<Vec<_>>().join(",");
+        (narrow, vec![address, ports, images, cpu, memory, pairs(&self.labels)])
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
@@ -98,7 +101,7 @@ impl ApiObject for wire::Workload {
             ("Revision", self.revision.to_string()),
             ("Tasks", tasks(self)),
             ("Address", self.service_ip.clone()),
-            ("Ports", spec.template.iter().flat_map(|template| &template.containers).map(ports).collect()),
+            ("Ports", ports(&spec)),
             ("Next run", known_time(self.next_run_ms)),
             ("Update", update(self)),
             ("Deleting", if self.deleting { "yes".into() } else { String::new() }),
@@ -123,13 +126,14 @@ impl ApiObject for wire::Workload {
 }
 
 /// The ports that a manifest names, as docker writes them: `8080->80/tcp` is port 80, published as 8080.
-fn ports(container: &wire::Container) -> String {
+fn ports(spec: &wire::WorkloadSpec) -> String {
     let port = |port: &wire::Port| {
         let published = if port.publish == 0 { String::new() } else { format!("{}->", port.publish) };
         let protocol = if port.protocol() == wire::Protocol::Udp { "udp" } else { "tcp" };
         format!("{published}{}/{protocol}", port.port)
     };
-    container.ports.iter().map(port).collect::<Vec<_>>().join(",")
+    let containers = spec.template.iter().flat_map(|template| &template.containers);
+    containers.flat_map(|container| &container.ports).map(port).collect::<Vec<_>>().join(",")
 }
 
 /// Whether its tasks have an end.

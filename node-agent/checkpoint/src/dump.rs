@@ -15,6 +15,7 @@ use std::fs::{self, File};
 use std::io;
 use std::mem;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +31,7 @@ use crate::criu::{Criu, QuickBreakpoints, Session};
 use crate::error::chain;
 use crate::freezer::{Freezer, FreezerError};
 use crate::locks::Looking;
-use crate::manifest::{Manifest, StdioPipes, mount_key};
+use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::sockets::{self, SocketError};
 use crate::watches;
 use crate::withhold::{self, Carried};
@@ -44,7 +45,7 @@ const LOG: &str = "dump.log";
 const SETTINGS: (&str, &str) = ("criu.conf", "file-validation filesize\n");
 
 /// How long the freezer may take to stop the container. It usually takes a millisecond.
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How many bytes a deleted file that is still open may have, for CRIU to carry it in the images.
 pub(crate) const GHOST_BYTES: u32 = 256 << 20;
@@ -86,6 +87,8 @@ pub struct DumpSpec {
     pub stdio: StdioPipes,
     /// How much CRIU logs.
     pub log_level: LogLevel,
+    /// What the container shares with the main container of its task. `None` if it is the main container.
+    pub shares: Option<Shares>,
 }
 
 /// What happens to a container whose images are complete.
@@ -193,7 +196,8 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     let watched = watches::paths(spec.init, &spec.freezer);
     let (settings, content) = (spec.logs.join(SETTINGS.0), SETTINGS.1);
     fs::write(&settings, content).map_err(|cause| DumpError::Directory { path: settings.clone(), cause })?;
-    let request = request(spec, watched, images.as_raw_fd(), logs.as_raw_fd());
+    let mut request = request(spec, watched, images.as_raw_fd(), logs.as_raw_fd());
+    request.options.get_or_insert_default().external.extend(shared_pids(spec)?);
     let result =
         session.run(&request, &spec.logs.join(LOG), &mut |notification| run.answer(criu, &notification));
     drop(session);
@@ -211,6 +215,16 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
         // `post-dump`.
         (Ok(_), _) => Ok(Outcome::Killed { phases, complaint: None }),
     }
+}
+
+/// Tells CRIU of a pid namespace that belongs to another container.
+fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
+    if spec.shares != Some(Shares::Processes) {
+        return Ok(None);
+    }
+    let path = PathBuf::from(format!("/proc/{}/ns/pid", spec.init));
+    let inode = fs::metadata(&path).map_err(|cause| DumpError::Directory { path, cause })?.ino();
+    Ok(Some(format!("pid[{inode}]:{SHARED_PIDS_KEY}")))
 }
 
 /// Repairs a container whose CRIU has been killed: freezes it again, and takes its connections out of repair mode.
@@ -320,7 +334,9 @@ impl<'a> Run<'a> {
         self.phases.dump = self.lap();
         self.phases.withheld = self.withholding.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
         self.spec.freezer.freeze(PATIENCE).map_err(|error| refusal(&error))?;
-        give_own_network(&self.spec.images).map_err(|error| refusal(&error))?;
+        if self.spec.shares.is_none() {
+            give_own_network(&self.spec.images).map_err(|error| refusal(&error))?;
+        }
         let locks =
             self.locks.take().map_or(Ok(Vec::new()), Looking::end).map_err(|error| refusal(&error))?;
         let manifest = Manifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);

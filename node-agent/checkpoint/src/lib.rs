@@ -6,6 +6,7 @@
 //! - [`criu`]: the program, and a conversation with it
 //! - [`dirty`]: which memory of a container is there, and which changed
 //! - [`dump()`]: a running container becomes a directory of images; held until its fate is decided
+//! - [`dump_together`]: several containers are dumped in one freeze
 //! - [`restore()`]: a directory of images becomes a container, a child of the caller
 //! - [`inject`]: calls made by another process on our behalf
 //! - [`preflight`]: what would make a dump fail, found beforehand
@@ -34,6 +35,7 @@ pub mod ranges;
 pub mod restore;
 pub mod sockets;
 mod sys;
+mod together;
 pub mod traced;
 #[cfg(target_arch = "x86_64")]
 mod vmas;
@@ -45,7 +47,9 @@ pub use dirty::{Engine, Tracker, read_pages};
 pub use dump::{DumpHooks, DumpSpec, Fate, Outcome, dump};
 pub use error::chain;
 pub use freezer::Freezer;
+pub use manifest::Shares;
 pub use pages::{SealedStore, Store, StoreError};
 pub use ranges::{PAGE_BYTES, Ranges, Span};
 pub use restore::{MountSource, RestoreSpec, Restored, restore};
+pub use together::dump_together;
 pub use withhold::Carried;

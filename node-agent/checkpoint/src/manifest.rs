@@ -19,6 +19,31 @@ const FORMAT: u32 = 1;
 /// The inodes of the pipes that are standard input, output and error. None where there is no pipe.
 pub type StdioPipes = [Option<u64>; 3];
 
+/// The name by which CRIU knows a pid namespace that belongs to another container.
+pub(crate) const SHARED_PIDS_KEY: &str = "shared-pids";
+
+/// What a container shares with the main container of its task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Shares {
+    /// The network, and the user namespace that owns the network.
+    Network,
+    /// The network, the user namespace and the pid namespace.
+    Processes,
+}
+
+impl Shares {
+    /// The shared namespaces, as `CLONE_NEW*` flags.
+    #[must_use]
+    pub fn namespaces(self) -> i32 {
+        let always = libc::CLONE_NEWUSER | libc::CLONE_NEWNET;
+        match self {
+            Self::Network => always,
+            Self::Processes => always | libc::CLONE_NEWPID,
+        }
+    }
+}
+
 /// A checkpoint's description.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {

@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::criu::image::{ImageError, forget_parent_death};
+use crate::criu::join::Joining;
 use crate::criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
 use crate::criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
 use crate::criu::{Criu, QuickBreakpoints, QuickMoves, Session};
@@ -34,7 +35,7 @@ use crate::dump::{LogLevel, refusal};
 use crate::freezer::Freezer;
 use crate::inject::{InjectError, visit};
 use crate::locks::{self, HeldLock, LockError};
-use crate::manifest::{Manifest, ManifestError, StdioPipes, mount_key};
+use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "restore.log";
@@ -57,6 +58,8 @@ pub struct RestoreSpec {
     pub log_level: LogLevel,
     /// What happens to TCP connections that were open.
     pub connections: Connections,
+    /// What the container shares with the main container of its task, see [`Prepared::beside`].
+    pub shares: Option<Shares>,
 }
 
 /// What happens to TCP connections that were open when the container was dumped.
@@ -91,6 +94,10 @@ pub struct Prepared {
     _breakpoints: QuickBreakpoints,
     /// The numbers of the descriptors that CRIU has inherited for standard input, output and error.
     stdio: [Option<i32>; 3],
+    /// The descriptor that CRIU takes for a shared pid namespace.
+    pids: Option<InheritFd>,
+    /// The init of the task's main container.
+    main: Option<i32>,
 }
 
 /// A restored container, which runs.
@@ -140,6 +147,9 @@ pub enum RestoreError {
     /// CRIU's images can't be changed as needed.
     #[error("prepare the images")]
     Image(#[from] ImageError),
+    /// The container can't be brought into the namespaces that it shares.
+    #[error("enter the namespaces of the task's main container")]
+    Join(#[source] io::Error),
     /// CRIU failed, or a hook refused.
     #[error("restore from {images}")]
     Criu {
@@ -168,10 +178,17 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepa
         *number = Some(copy.as_raw_fd());
         inherit.push(copy);
     }
+    let mut pids = None;
+    if spec.shares == Some(Shares::Processes) {
+        // CRIU wants a namespace to enter. It gets the one that it is in: the real one doesn't exist yet, and `Joining` enters that.
+        let own = open(Path::new("/proc/self/ns/pid"))?;
+        pids = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
+        inherit.push(own.into());
+    }
     let place = Place { cgroups: spec.cgroups.clone(), inherit, ..Place::default() };
     let session =
         criu.start(place).map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
-    Ok(Prepared { spec, session, _breakpoints: QuickBreakpoints::begin(), stdio: numbers })
+    Ok(Prepared { spec, session, _breakpoints: QuickBreakpoints::begin(), stdio: numbers, pids, main: None })
 }
 
 /// Calls [`prepare`], and then [`Prepared::run`].
@@ -194,6 +211,12 @@ impl Prepared {
         self.session.pid()
     }
 
+    /// Names the init of the container whose namespaces this one shares. That container's restore must have reached
+    /// `setup-namespaces`.
+    pub fn beside(&mut self, main: i32) {
+        self.main = Some(main);
+    }
+
     /// Restores the container. The call returns when the container runs.
     ///
     /// `hook` is called at every event at which CRIU waits, and may take as long as it needs. Until `post-restore` it may
@@ -211,12 +234,16 @@ impl Prepared {
         let locks = locks::of_checkpoint(manifest.locks, &self.spec.images)?;
         let images = open(&self.spec.images)?;
         let logs = open(&self.spec.logs)?;
-        let inherited = inherited(&manifest.stdio, self.stdio);
+        let mut inherited = inherited(&manifest.stdio, self.stdio);
+        inherited.extend(self.pids.take());
         let request = request(&self.spec, inherited, images.as_fd(), logs.as_fd());
         let log = self.spec.logs.join(LOG);
         let mut run = Run {
             cgroups: &self.spec.cgroups,
             locks: &locks,
+            criu: self.pid().cast_signed(),
+            joins: self.main.zip(self.spec.shares),
+            joining: None,
             moves: Some(QuickMoves::begin(&self.spec.cgroups)),
             hook,
             init: None,
@@ -234,6 +261,11 @@ impl Prepared {
             }
             Err(cause) => {
                 kill_orphan(&cause, init);
+                if let (SessionError::Gone { .. }, Some(failure)) =
+                    (&cause, run.joining.and_then(Joining::failure))
+                {
+                    return Err(RestoreError::Join(failure));
+                }
                 Err(RestoreError::Criu { images: self.spec.images.clone(), cause })
             }
         }
@@ -314,6 +346,10 @@ struct Run<'a> {
     cgroups: &'a [PathBuf],
     /// The file locks that the container's processes held when they were dumped.
     locks: &'a [HeldLock],
+    criu: i32,
+    /// The init of the task's main container, and what is shared with it.
+    joins: Option<(i32, Shares)>,
+    joining: Option<Joining>,
     /// Makes moves between cgroups quick until the init is in its cgroups. Later hooks may fork, and need a process without
     /// other threads.
     moves: Option<QuickMoves>,
@@ -327,6 +363,7 @@ impl Run<'_> {
     fn answer(&mut self, notification: Notification) -> Answer {
         let worked = self.lap();
         self.init = notification.pid.or(self.init);
+        self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
         match notification.event {
             Event::SetupNamespaces => {
                 self.phases.restore += worked;
@@ -359,6 +396,15 @@ impl Run<'_> {
                 (self.hook)(notification)
             }
         }
+    }
+
+    /// Brings the init into the namespaces that it shares with another container.
+    fn join(&mut self, event: &Event) -> io::Result<()> {
+        let Some((main, shares)) = self.joins else { return Ok(()) };
+        if *event == Event::PreRestore {
+            self.joining = Some(Joining::begin(self.criu, main, shares)?);
+        }
+        self.joining.take_if(|_| *event == Event::SetupNamespaces).map_or(Ok(()), Joining::end)
     }
 
     /// Has the processes take the file locks that CRIU has lost. None of them has run yet, and CRIU closes no file of

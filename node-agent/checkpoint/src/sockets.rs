@@ -10,6 +10,7 @@
 
 use std::fs;
 use std::io;
+use std::net::TcpStream;
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::errno::Errno;
@@ -80,6 +81,27 @@ pub(crate) fn ask_for_acknowledgements(freezer: &Freezer) -> Result<(), SocketEr
         }
     }
     Ok(())
+}
+
+/// Whether a **frozen** container has data waiting to be sent over a TCP connection within its own network.
+///
+/// # Errors
+/// When a process's sockets can't be reached.
+pub fn sends_to_itself(freezer: &Freezer) -> Result<bool, SocketError> {
+    for pid in freezer.pids().map_err(SocketError::List)? {
+        let all = sockets(pid).map_err(|cause| SocketError::Fetch { pid, cause })?;
+        // Sockets of other kinds answer with an error.
+        if all.into_iter().any(|(_, socket)| waits_for_local_peer(&socket.into()).unwrap_or(false)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn waits_for_local_peer(socket: &TcpStream) -> io::Result<bool> {
+    let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
+    Ok((peer == own || peer.is_loopback() || own.is_loopback())
+        && sys::unacknowledged_bytes(socket.as_fd())? > 0)
 }
 
 fn ask_for_acknowledgement(socket: &impl AsFd) -> io::Result<()> {

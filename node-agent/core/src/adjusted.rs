@@ -20,5 +20,7 @@ pub fn adjusted(old: &Assignment, new: &Assignment, observed: &Observed) -> Vec<
 pub fn has_the_same(one: &TaskAssignment, other: &TaskAssignment) -> bool {
     let sizes =
         |task: &TaskAssignment| task.volumes.iter().map(|volume| volume.size_bytes).collect::<Vec<_>>();
-    one.template.container().resources == other.template.container().resources && sizes(one) == sizes(other)
+    let limits =
+        |task: &TaskAssignment| task.template.containers.iter().map(|one| one.resources).collect::<Vec<_>>();
+    limits(one) == limits(other) && sizes(one) == sizes(other)
 }

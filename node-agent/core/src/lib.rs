@@ -28,6 +28,7 @@ pub mod pace;
 pub mod rate;
 pub mod reconcile;
 pub mod report;
+pub mod several;
 pub mod versions;
 
 pub use adjusted::{adjusted, has_the_same};

@@ -17,10 +17,12 @@
 
 use crate::backoff::is_restarted;
 use crate::health::Standing;
+use crate::several::Cause;
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
 use dray_model::migration::{Figures, Step};
+use dray_model::several::ContainerStatus;
 use dray_model::task::Exit;
 use std::collections::BTreeMap;
 
@@ -61,6 +63,8 @@ pub struct Instance {
     pub filling: bool,
     /// What its probes say of its container.
     pub health: Standing,
+    /// Each container, if the task has several.
+    pub containers: Vec<ContainerStatus>,
 }
 
 /// An instance's part in a migration.
@@ -171,6 +175,8 @@ pub enum Event {
         /// Why, for a person.
         message: String,
     },
+    /// An init container has failed. That counts as an end of the task.
+    InitFailed(Cause),
     /// Its container ended.
     Exited {
         /// How.
@@ -278,6 +284,7 @@ impl Instance {
             ended: false,
             filling: false,
             health: Standing::Ready,
+            containers: Vec::new(),
         }
     }
 
@@ -384,6 +391,7 @@ impl Observed {
             }
             Event::StopFailed { .. } => {}
             Event::Exited { exit, stable, reason } => exited(instance, (exit, stable), reason, now_ms),
+            Event::InitFailed(cause) => init_failed(instance, &cause, now_ms),
             Event::Prepared => instance.enter(Stage::Waiting, now_ms),
             Event::Receiving => instance.enter(Stage::Restoring, now_ms),
             Event::Restored { steps } => restored(instance, steps, now_ms),
@@ -482,7 +490,13 @@ fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<
     }
 }
 
-fn describe(exit: &Exit) -> String {
+fn init_failed(instance: &mut Instance, cause: &Cause, now_ms: u64) {
+    instance.health = Standing::Ready;
+    run(instance, now_ms);
+    exited(instance, (cause.exit, false), Some(cause.to_string()), now_ms);
+}
+
+pub(crate) fn describe(exit: &Exit) -> String {
     match (exit.oom_killed, exit.signal) {
         (true, _) => "killed by the kernel: it reached its memory limit".into(),
         (false, 0) => format!("exited with code {}", exit.code),

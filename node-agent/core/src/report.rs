@@ -101,6 +101,7 @@ fn task_report(task: &TaskAssignment, observed: &Observed) -> TaskReport {
         last_exit: have.and_then(|have| have.last_exit),
         since_ms: have.map_or(0, |have| have.since_ms),
         unready: why_not.is_some(),
+        containers: have.map(|have| have.containers.clone()).unwrap_or_default(),
     }
 }
 

@@ -55,6 +55,7 @@ impl Reported {
                     restarts: task.restarts,
                     last_exit: None,
                     since_ms: now_ms(),
+                    containers: Vec::new(),
                     unready: false,
                 });
             }

@@ -69,6 +69,7 @@ fn bundle(runtime: &Runtime, cgroups: &CgroupRoot, image: &Path, round: usize) -
         cgroup: cgroups.instance(&instance),
         link: None,
         secret_env: None,
+        role: container_runtime::Role::Alone,
         logs: LogLimits::default(),
         files: Vec::new(),
         instance,

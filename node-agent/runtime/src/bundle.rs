@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::{fmt, fs, io};
 
+use container_checkpoint::Shares;
 use oci_spec::runtime::Spec;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -158,14 +159,44 @@ pub struct SeedFile {
     pub mode: u32,
 }
 
+/// What a container is to the other containers of its task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// The task has no other container.
+    #[default]
+    Alone,
+    /// The others share this container's namespaces. Its program is looked up only when it is started, because an init container
+    /// may bring the program.
+    Main,
+    /// The container shares namespaces of the main container, which must have been made before.
+    Companion {
+        /// The main container.
+        main: InstanceId,
+        /// What is shared.
+        shares: Shares,
+    },
+}
+
+impl Role {
+    /// What the container shares with the main container, unless it is the main container.
+    #[must_use]
+    pub fn shares(&self) -> Option<Shares> {
+        match self {
+            Self::Alone | Self::Main => None,
+            Self::Companion { shares, .. } => Some(*shares),
+        }
+    }
+}
+
 /// Everything the runtime must know to run one container.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Bundle {
     /// The container's id.
     pub instance: InstanceId,
     /// What to run, as an OCI runtime specification. The runtime honours process, root.readonly, hostname, mounts, and
-    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. A container always has
-    /// namespaces of its own.
+    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. The namespaces follow
+    /// from `role`.
     pub spec: Spec,
     /// The user as the image or the workload wrote it (`name`, `uid`, `name:group`, `uid:gid`), looked up in the
     /// container's own `/etc/passwd`; `None` takes the numbers in the specification.
@@ -178,6 +209,9 @@ pub struct Bundle {
     pub writable_dir: PathBuf,
     /// The container's cgroup, see [`crate::CgroupRoot::instance`].
     pub cgroup: Cgroup,
+    /// What the container is to the other containers of its task.
+    #[serde(default)]
+    pub role: Role,
     /// How much output is kept.
     pub logs: LogLimits,
     /// Files to write before the first start.

@@ -33,7 +33,7 @@ mod sys;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, SeedFile};
+pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, Role, SeedFile};
 pub use cgroup::{
     Cgroup, CgroupError, CgroupRoot, Controller, CpuQuota, Hierarchy, Io, LayoutError, Limits, Pressure,
     Usage, Version,

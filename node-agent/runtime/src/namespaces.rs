@@ -66,6 +66,11 @@ pub(crate) fn map_ids(pid: i32, idmap: IdMap) -> Result<OwnedFd, NamespaceError>
         let path = PathBuf::from(format!("/proc/{pid}/{file}"));
         fs::write(&path, &lines).map_err(|cause| NamespaceError::Map { path, cause })?;
     }
+    users_of(pid)
+}
+
+/// Opens the user namespace of a process.
+pub(crate) fn users_of(pid: i32) -> Result<OwnedFd, NamespaceError> {
     let path = PathBuf::from(format!("/proc/{pid}/ns/user"));
     fs::File::open(&path).map(OwnedFd::from).map_err(|cause| NamespaceError::Open { path, cause })
 }

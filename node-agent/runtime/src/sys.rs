@@ -15,7 +15,7 @@ use seccompiler::BpfProgramRef;
 /// What [`clone3`] should make.
 #[derive(Debug, Default)]
 pub(crate) struct CloneOptions<'a> {
-    /// `CLONE_NEW*` flags.
+    /// `CLONE_NEW*` flags, and `CLONE_PARENT`.
     pub namespaces: u64,
     /// A v2 cgroup directory the child is born into.
     pub cgroup: Option<BorrowedFd<'a>>,
@@ -56,7 +56,12 @@ pub(crate) fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
     let args = CloneArgs {
         flags: options.namespaces | into | widen(libc::CLONE_PIDFD),
         pidfd: (&raw mut pidfd) as u64,
-        exit_signal: widen(libc::SIGCHLD),
+        // A sibling inherits the signal, and may not name one.
+        exit_signal: if options.namespaces & widen(libc::CLONE_PARENT) == 0 {
+            widen(libc::SIGCHLD)
+        } else {
+            0
+        },
         cgroup: options.cgroup.map_or(0, |fd| widen(fd.as_raw_fd())),
         ..CloneArgs::default()
     };

@@ -69,6 +69,7 @@ fn take_without(
     std::fs::create_dir(checkpoint.images()).expect("mkdir");
     let state = container.hold().expect("hold");
     let spec = DumpSpec {
+        shares: None,
         init: state.init.expect("init").pid,
         freezer: Freezer::at(bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer"),
         images: checkpoint.images(),

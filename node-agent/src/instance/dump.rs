@@ -1,6 +1,6 @@
 //! The directory that CRIU dumps an instance into, or restores it from.
 
-use super::runtime_id;
+use super::{ContainerName, members, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_checkpoint::dump::LogLevel;
@@ -21,7 +21,7 @@ pub(crate) fn dump_room(machine: &Machine) -> Result<u64> {
 
 /// The directory for an instance's dump, on the source as on the target. It is in memory if the run directory is a
 /// tmpfs.
-pub(crate) fn dump_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
+pub(crate) fn dump_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.config.run_dir.join("checkpoints").join(id.to_string())
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn dump_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 ///
 /// Usually these are errors in the instance's own directory, which are deleted with the instance. If the environment
 /// variable `DRAY_CRIU_LOGS` names a directory, CRIU writes everything there, and it stays. That makes moves slower.
-pub(crate) fn criu_logs(machine: &Machine, id: &InstanceId) -> Result<(PathBuf, LogLevel)> {
+pub(crate) fn criu_logs(machine: &Machine, id: &impl ContainerName) -> Result<(PathBuf, LogLevel)> {
     let kept = std::env::var_os("DRAY_CRIU_LOGS").map(PathBuf::from).filter(|dir| dir.is_dir());
     let Some(kept) = kept else {
         return Ok((machine.runtime.instance_dir(&runtime_id(id)), LogLevel::Errors));
@@ -49,7 +49,10 @@ pub(crate) fn fresh_dir(dir: &Path) -> Result<()> {
 
 /// Removes an instance's dump. The caller must wait for this, because the next dump goes to the same place.
 pub(crate) async fn forget_dump(machine: &Machine, id: &InstanceId) {
-    let dump = dump_dir(machine, id);
+    let id = id.clone();
+    let remove = move |machine: &Machine| {
+        members(machine, &id)?.iter().try_for_each(|member| Ok(remove_tree(&dump_dir(machine, member))?))
+    };
     // If this fails, the dump is removed with the instance.
-    let _ = tokio::task::spawn_blocking(move || remove_tree(&dump)).await;
+    let _ = machine.blocking(remove).await;
 }

@@ -5,6 +5,7 @@
 
 mod dump;
 mod logs;
+mod members;
 mod registry;
 mod shim;
 mod trees;
@@ -12,6 +13,9 @@ mod volumes;
 
 pub(crate) use dump::{criu_logs, dump_dir, dump_room, forget_dump, fresh_dir};
 pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
+pub(crate) use members::{
+    ContainerName, Member, active, cause, forget_members, is_companion, members, note_cause, note_members,
+};
 pub(crate) use registry::Registry;
 pub(crate) use shim::{find, live, runtime_id};
 pub(crate) use trees::{disk_bytes, trees, upper_dir};

@@ -1,8 +1,8 @@
 //! The directories that a container writes to on this node's disk.
 
 use super::logs::log_trees;
-use super::runtime_id;
 use super::volumes::{volume_directories, volumes};
+use super::{ContainerName, Member, active, runtime_id};
 use crate::machine::Machine;
 use crate::transfer::Archive;
 use anyhow::{Context as _, Result};
@@ -12,7 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// The directory with all files that a container has written to its root file system.
-pub(crate) fn upper_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
+pub(crate) fn upper_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("writable").join("upper")
 }
 
@@ -21,8 +21,8 @@ pub(crate) fn upper_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
     let directories = volume_directories(machine, id)?.into_iter();
     let directories = directories.map(|(name, directory)| (Archive::Volume(name), directory));
-    let mut trees: Vec<_> =
-        [(Archive::Files, upper_dir(machine, id))].into_iter().chain(directories).collect();
+    let files = |member: &Member| (Archive::Files.of(member.companion()), upper_dir(machine, member));
+    let mut trees: Vec<_> = active(machine, id)?.iter().map(files).chain(directories).collect();
     trees.sort();
     Ok(trees)
 }
@@ -31,7 +31,7 @@ pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, 
 pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
     let images = volumes(machine, id)?.into_values().filter_map(|home| home.image().metadata().ok());
     let images = images.map(|image| image.blocks() * 512).sum();
-    trees(machine, id)?.into_iter().chain(log_trees(machine, id)).try_fold(
+    trees(machine, id)?.into_iter().chain(log_trees(machine, id)?).try_fold(
         images,
         |sum: u64, (archive, dir)| {
             let pending = Source::open(&dir).and_then(|mut tree| tree.pending());

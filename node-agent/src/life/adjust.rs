@@ -2,7 +2,7 @@
 
 use super::Life;
 use super::bundle::limits;
-use crate::instance::{grow_in_use, runtime_id};
+use crate::instance::{Member, grow_in_use, runtime_id};
 use crate::machine::Machine;
 use crate::send::is_throttled;
 use crate::volumes::is_carried;
@@ -52,8 +52,18 @@ fn adjust_now(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
         return Ok(None);
     }
     let waits = grow_in_use(machine, &task.volumes)?;
-    let resources = task.template.container().resources;
-    cgroup.replace_limits(&limits(resources.requests, resources.limits))?;
+    for (member, own) in
+        Member::all_of(id, task).iter().filter(|(member, _)| member.finished(machine).is_none())
+    {
+        let (cgroup, resources) =
+            (machine.cgroups.instance(&runtime_id(member)), own.template.container().resources);
+        if !cgroup.exists() {
+            return Ok(None);
+        }
+        cgroup
+            .replace_limits(&limits(resources.requests, resources.limits))
+            .map_err(|error| member.blame(error.into()))?;
+    }
     Ok(Some(waits.unwrap_or_default()))
 }
 

@@ -4,12 +4,14 @@
 
 use super::Life;
 use super::sandbox::{behind_links, confine, id_map};
-use crate::instance::{Contents, open_volumes, runtime_id};
+use crate::instance::{Contents, Member, open_volumes, runtime_id};
 use crate::machine::{Config, Machine};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_image::{Files, ImageConfig};
 use container_network::address::host_end_name;
-use container_runtime::{Bundle, Limits, LogLimits, Mount, Overrides, SeedFile, bind_shared, build_spec};
+use container_runtime::{
+    Bundle, Limits, LogLimits, Mount, Overrides, Role, SeedFile, bind_shared, build_spec,
+};
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::resources::{Amounts, Quantities};
@@ -20,18 +22,19 @@ use std::path::{Path, PathBuf};
 /// The period of processor quotas, in µs. This is the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
 
-/// Makes the bundle of a task from the unpacked layers of its image.
+/// Makes the bundle of one container from the unpacked layers of its image. `task` has only this container.
 pub(super) async fn bundle(
     life: &Life,
-    id: &InstanceId,
+    member: &Member,
     task: &TaskAssignment,
     layers: Vec<PathBuf>,
     contents: Contents,
 ) -> Result<Bundle> {
+    let id = &member.instance;
     let base = life.machine.root_id(task.ip)?;
     let (container, image) = (task.template.container().clone(), task.image.clone());
     let (secrets, fetched) = (life.secrets.clone(), life.secrets.fetch(id, task, &container).await?);
-    let (instance, own_id, task) = (runtime_id(id), id.clone(), task.clone());
+    let (instance, own_id, task) = (runtime_id(member), id.clone(), task.clone());
     let make = move |machine: &Machine| {
         let image = image_config(machine, image.as_ref())?;
         let user =
@@ -54,6 +57,7 @@ pub(super) async fn bundle(
             layers,
             writable_dir: machine.runtime.instance_dir(&instance).join("writable"),
             cgroup: machine.cgroups.instance(&instance),
+            role: Role::Alone,
             logs: LogLimits::default(),
             link: Some(host_end_name(&own_id.to_string())),
             files,

@@ -1,7 +1,7 @@
 //! Until when a container may run without a leader. The container's shim is told, and freezes it at that moment.
 
 use super::Life;
-use crate::instance::runtime_id;
+use crate::instance::{Member, active, runtime_id};
 use anyhow::{Context as _, Result};
 use container_runtime::Adopted;
 use dray_model::assignment::TaskAssignment;
@@ -21,10 +21,15 @@ pub(crate) async fn lease(life: &Life, task: &TaskAssignment) -> Result<Option<u
 pub(crate) async fn renew(life: Life, id: InstanceId) {
     let (name, contact) = (id.clone(), life.contact.clone());
     let renewed = life.machine.blocking(move |machine| {
-        if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(&name))? {
-            container.lease(Some(contact.ends_ms()))?;
-        }
-        Ok(())
+        let renew = |member: &Member| {
+            if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
+                container.lease(Some(contact.ends_ms()))?;
+            }
+            Ok(())
+        };
+        // One shim that fails must not cost the others their lease.
+        let renewed: Vec<Result<()>> = active(machine, &name)?.iter().map(renew).collect();
+        renewed.into_iter().collect::<Result<()>>()
     });
     if let Err(error) = renewed.await {
         tracing::debug!(instance = %id, "renew the lease: {error:#}");

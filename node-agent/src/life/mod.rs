@@ -3,6 +3,7 @@
 mod adjust;
 mod bundle;
 mod check;
+mod companions;
 mod lease;
 mod making;
 mod network;
@@ -14,6 +15,7 @@ mod watch;
 
 pub(crate) use adjust::adjust;
 pub(crate) use check::check;
+pub(crate) use companions::{kill_companions, statuses, watch_companion, watch_companions};
 pub(crate) use lease::{lease, renew};
 pub(crate) use network::{Packets, connect, give_back, let_ping};
 pub(crate) use remove::remove;

@@ -3,7 +3,10 @@
 use super::Life;
 use super::network::give_back;
 use crate::failpoint;
-use crate::instance::{close_volumes, dump_dir, log_dir, previous_log_dir, runtime_id};
+use crate::instance::{
+    Member, close_volumes, dump_dir, forget_members, log_dir, members, previous_log_dir, runtime_id,
+};
+use crate::machine::Machine;
 use crate::send;
 use agent_core::Event;
 use anyhow::{Context as _, Result};
@@ -47,18 +50,13 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
     let (name, secrets) = (id.clone(), life.secrets.clone());
     life.machine
         .blocking(move |machine| {
-            let previous = previous_log_dir(machine, &name);
-            remove_tree(&previous)?;
-            let current = log_dir(machine, &name);
-            if rest == Rest::Keep && current.is_dir() {
-                std::fs::rename(&current, &previous)?;
-            }
-            machine.runtime.delete(&runtime_id(&name))?;
+            // The main container goes last: the next agent finds the others by it.
+            members(machine, &name)?.iter().rev().try_for_each(|member| delete(machine, member, rest))?;
             if rest == Rest::Discard {
                 secrets.forget(&name)?;
                 close_volumes(machine, &name)?;
+                forget_members(machine, &name)?;
             }
-            remove_tree(&dump_dir(machine, &name))?;
             Ok(())
         })
         .await
@@ -72,4 +70,15 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
         }
     }
     Ok(())
+}
+
+fn delete(machine: &Machine, member: &Member, rest: Rest) -> Result<()> {
+    let previous = previous_log_dir(machine, member);
+    remove_tree(&previous)?;
+    let current = log_dir(machine, member);
+    if rest == Rest::Keep && current.is_dir() {
+        std::fs::rename(&current, &previous)?;
+    }
+    machine.runtime.delete(&runtime_id(member))?;
+    Ok(remove_tree(&dump_dir(machine, member))?)
 }

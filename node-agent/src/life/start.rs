@@ -1,16 +1,17 @@
 //! Makes containers: some are started at once, others wait for what is to be restored into them.
 
 use super::bundle::bundle;
+use super::companions::{self, kill_companions, watch_companions};
 use super::lease::lease;
 use super::network::{connect, let_ping};
 use super::remove::{Rest, clear};
 use super::{Life, watch_when};
-use crate::instance::{Contents, criu_logs, dump_dir, fresh_dir, runtime_id};
+use crate::instance::{Contents, Member, criu_logs, dump_dir, fresh_dir, note_members, runtime_id};
 use crate::machine::{Machine, searchable_dir};
 use crate::{failpoint, images};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::restore::Connections;
-use container_runtime::{Container, RestoreOrder};
+use container_runtime::{Bundle, Container, RestoreOrder};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use tokio::sync::oneshot;
@@ -24,8 +25,8 @@ pub(crate) async fn start(
     told: oneshot::Receiver<()>,
 ) -> Result<()> {
     clear(life, id, Rest::Keep).await?;
-    let layers = images::layers(&life.images, task.image.as_ref(), &task.template.container().image).await?;
-    let made = bundle(life, id, task, layers, Contents::Here).await?;
+    let mut others = plans(life, id, task, Contents::Here).await?;
+    let made = others.remove(0).bundle;
     let container = life.make(id, move |machine| Ok(machine.runtime.create(&made)?)).await?;
     let pid = init_pid(&life.machine, &container).await?;
     connect(&life.machine, id, task.ip, pid).await?;
@@ -33,16 +34,60 @@ pub(crate) async fn start(
     life.reach.guarded(id, task).await?;
     let network = life.machine.network()?;
     network.lower_shield(&id.to_string(), task.ip).await.context("connect its network")?;
-    let lease = lease(life, task).await?;
-    watch_when(told, life.clone(), id.clone(), &container)?;
-    life.machine
-        .blocking(move |_| {
-            container.lease(lease)?;
-            container.start()?;
-            Ok(())
-        })
-        .await?;
-    if let Err(error) = network.announce(task.ip) {
+    let has_companions = !others.is_empty();
+    let run = async {
+        if has_companions {
+            announce(life, id, task)?;
+            companions::start(life, task, others).await?;
+        }
+        // The main container starts last. If it runs, the next agent knows that the start was complete.
+        let lease = lease(life, task).await?;
+        watch_when(told, life.clone(), id.clone(), &container)?;
+        life.machine
+            .blocking(move |_| {
+                container.lease(lease)?;
+                Ok(container.start()?)
+            })
+            .await?;
+        watch_companions(life, id)
+    };
+    run.await.inspect_err(|_| kill_companions(&life.machine, id))?;
+    announce(life, id, task)
+}
+
+/// A container that is to be made.
+pub(super) struct Plan {
+    pub(super) member: Member,
+    pub(super) is_init: bool,
+    pub(super) bundle: Bundle,
+}
+
+/// Fetches the images of all containers, and makes their bundles. The main container comes first.
+async fn plans(life: &Life, id: &InstanceId, task: &TaskAssignment, contents: Contents) -> Result<Vec<Plan>> {
+    let mut plans = Vec::new();
+    for (member, own) in Member::all_of(id, task) {
+        let made = async {
+            let layers =
+                images::layers(&life.images, own.image.as_ref(), &own.template.container().image).await?;
+            bundle(life, &member, &own, layers, contents).await
+        };
+        let bundle = made.await.map_err(|error| member.blame(error))?;
+        plans.push(Plan { member, is_init: own.template.container().init, bundle });
+    }
+    if plans.len() == 1 {
+        return Ok(plans);
+    }
+    let (name, task) = (id.clone(), task.clone());
+    let join = move |machine: &Machine| {
+        companions::join(&mut plans, &task.template)?;
+        note_members(machine, &name, &task)?;
+        Ok(plans)
+    };
+    life.make(id, join).await
+}
+
+fn announce(life: &Life, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
+    if let Err(error) = life.machine.network()?.announce(task.ip) {
         tracing::warn!(instance = %id, "announce the task's address: {:#}", anyhow::Error::from(error));
     }
     Ok(())
@@ -63,20 +108,24 @@ pub(crate) async fn prepare(
 ) -> Result<()> {
     let criu =
         life.machine.criu.as_ref().context("this node has no CRIU that works; run deploy/setup-host.sh")?;
-    let (log_dir, log_level) = criu_logs(&life.machine, id)?;
-    let images_dir = dump_dir(&life.machine, id);
-    let order = RestoreOrder { criu: criu.program().into(), images_dir, log_dir, log_level, connections };
+
     clear(life, id, Rest::Discard).await?;
     life.reach.guarded(id, task).await?;
-    let layers = images::layers(&life.images, task.image.as_ref(), &task.template.container().image).await?;
-    let made = bundle(life, id, task, layers, Contents::Arriving).await?;
-    let container = life
-        .make(id, move |machine| {
-            searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
-            fresh_dir(&order.images_dir)?;
-            Ok(machine.runtime.prepare_restore(&made, &order)?)
-        })
-        .await?;
-    ensure!(container.instance() == &runtime_id(id), "the shim names another instance");
+    // An init container has ended by now. Only its logs will come.
+    for Plan { member, bundle: made, .. } in
+        plans(life, id, task, Contents::Arriving).await?.into_iter().filter(|plan| !plan.is_init)
+    {
+        let (log_dir, log_level) = criu_logs(&life.machine, &member)?;
+        let images_dir = dump_dir(&life.machine, &member);
+        let order = RestoreOrder { criu: criu.program().into(), images_dir, log_dir, log_level, connections };
+        let container = life
+            .make(id, move |machine| {
+                searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
+                fresh_dir(&order.images_dir)?;
+                Ok(machine.runtime.prepare_restore(&made, &order)?)
+            })
+            .await?;
+        ensure!(container.instance() == &runtime_id(&member), "the shim names another instance");
+    }
     failpoint::reach(&life.machine.config.name, "target-prepared").await
 }

@@ -3,10 +3,12 @@
 use super::Life;
 use super::bundle::stop_signal;
 use crate::instance::find;
+use crate::machine::Machine;
 use agent_core::Event;
 use anyhow::{Context as _, Result};
 use container_runtime::Adopted;
 use dray_model::Desired;
+use dray_model::assignment::ImageAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::validate::signal_number;
 use std::time::{Duration, Instant};
@@ -49,8 +51,7 @@ async fn try_stop(life: &Life, id: &InstanceId, signal: Option<String>, grace: D
     let image = life.node.assignment().tasks.get(&id.task).and_then(|task| task.image.clone());
     life.machine
         .blocking(move |machine| {
-            let image = stop_signal(machine, image.as_ref());
-            let signal = signal.or(image).and_then(|text| signal_number(&text)).unwrap_or(libc::SIGTERM);
+            let signal = choose_signal(machine, signal, image.as_ref());
             let Some(init) = container.init()? else { return Ok(()) };
             container.signal(signal)?;
             if !init.wait(grace)? {
@@ -59,4 +60,16 @@ async fn try_stop(life: &Life, id: &InstanceId, signal: Option<String>, grace: D
             Ok(())
         })
         .await
+}
+
+/// The signal that asks a container to end: the template's, else the image's, else SIGTERM.
+pub(super) fn choose_signal(
+    machine: &Machine,
+    chosen: Option<String>,
+    image: Option<&ImageAssignment>,
+) -> i32 {
+    chosen
+        .or_else(|| stop_signal(machine, image))
+        .and_then(|text| signal_number(&text))
+        .unwrap_or(libc::SIGTERM)
 }

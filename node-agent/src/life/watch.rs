@@ -2,8 +2,9 @@
 //! says.
 
 use super::Life;
+use super::companions::{Run, task_exit};
 use crate::clock::unix_ms;
-use crate::instance::runtime_id;
+use crate::instance::{Member, runtime_id};
 use agent_core::Event;
 use agent_core::backoff::is_stable;
 use anyhow::{Context as _, Result};
@@ -42,6 +43,28 @@ pub(crate) fn watch_when(
     id: InstanceId,
     container: &Container,
 ) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
+    let run = Run::now(&life, &id)?;
+    listen(Member::main(&id), container, run, move |run, ended| {
+        if told.blocking_recv().is_err() {
+            return;
+        }
+        run.stop_companions();
+        let (exit, reason) = task_exit(&life.machine, &id, ended);
+        let stable = stable(&life, &id);
+        Handle::current().block_on(life.node.happened(&id, Event::Exited { exit, stable, reason }));
+    })
+}
+
+/// How a container has ended, and the reason if the shim knows one.
+pub(super) type Ended = (Exit, Option<String>);
+
+/// Starts the thread that listens to one container's shim. The thread calls `at_end` when the container has ended.
+pub(super) fn listen(
+    member: Member,
+    container: &Container,
+    run: Run,
+    at_end: impl FnOnce(&Run, Ended) + Send + 'static,
+) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
     let shim = Shim { events: container.events()?, container: container.clone() };
     let (sender, receiver) = broadcast::channel(64);
     let runtime = Handle::current();
@@ -49,33 +72,24 @@ pub(crate) fn watch_when(
         .name("watch".into())
         .stack_size(WATCHER_STACK_BYTES)
         .spawn(move || {
-            let filled = || runtime.block_on(life.node.happened(&id, Event::Filled));
-            let (exit, reason) = follow(&id, shim, &sender, &filled);
+            let _entered = runtime.enter();
+            let ended = follow(&member, shim, &sender, &run);
             // A restore that listens hears at once that the shim says nothing more.
             drop(sender);
-            if told.blocking_recv().is_err() {
-                return;
-            }
-            let stable = stable(&life, &id);
-            runtime.block_on(life.node.happened(&id, Event::Exited { exit, stable, reason }));
+            at_end(&run, ended);
         })
         .context("start a watcher")?;
     Ok(receiver)
 }
 
 /// Follows a container to its end. Returns how it has ended, and the reason if the shim knows one.
-fn follow(
-    id: &InstanceId,
-    mut shim: Shim,
-    to: &broadcast::Sender<Arc<ShimEvent>>,
-    filled: &dyn Fn(),
-) -> (Exit, Option<String>) {
+fn follow(id: &Member, mut shim: Shim, to: &broadcast::Sender<Arc<ShimEvent>>, run: &Run) -> Ended {
     while let Some(event) = shim.next() {
         match event {
             ShimEvent::Exited { exit } => return (model_exit(&exit), exit.error),
             ShimEvent::Filled { pages, faults, ms } => {
                 tracing::info!(instance = %id, pages, faults, ms, "the container has all of its memory");
-                filled();
+                run.tell_filled();
             }
             // A shim begins with the present state, because what happened before may have been missed.
             ShimEvent::State { state } => {
@@ -83,9 +97,10 @@ fn follow(
                     return (model_exit(&exit), exit.error);
                 }
                 if state.phase == Phase::Running && !state.filling {
-                    filled();
+                    run.tell_filled();
                 }
             }
+            ShimEvent::Restored { .. } if run.has_companions() => run.tell_filled(),
             // If nobody listens, no restore is under way.
             event => drop(to.send(Arc::new(event))),
         }
@@ -131,7 +146,7 @@ impl Shim {
 }
 
 /// The exit of a container whose shim is gone: the container was killed with it.
-fn lost() -> Exit {
+pub(super) fn lost() -> Exit {
     Exit { code: 137, signal: 9, oom_killed: false, at_ms: unix_ms() }
 }
 

@@ -1,15 +1,16 @@
 //! Finds the containers that an earlier agent has left.
 //!
-//! This only looks: no container is touched. What was half made counts as failed. Once a leader has said what this
+//! This only looks: no container is touched, except companions that have outlived their main container.
+//! What was half made counts as failed. Once a leader has said what this
 //! node may run, it is removed or made again.
 
 use super::Parts;
 use crate::clock::unix_ms;
 use crate::handle::Message;
-use crate::instance::{find, runtime_id};
-use crate::life::{model_exit, watch};
+use crate::instance::{active, cause, find, is_companion, runtime_id};
+use crate::life::{kill_companions, model_exit, statuses, watch, watch_companions};
 use crate::machine::Machine;
-use crate::probe::recall;
+use crate::probe::standing;
 use crate::receive::fetch;
 use crate::send::lift_throttle;
 use agent_core::observed::Part;
@@ -39,6 +40,7 @@ pub(crate) async fn adopt(parts: &Parts, assignment: &Assignment) -> Result<Obse
     for name in parts.life.machine.runtime.list().context("list the containers")? {
         match name.as_str().parse::<InstanceId>() {
             Ok(id) => ids.push(id),
+            Err(_) if is_companion(name.as_str()) => {}
             Err(_) => tracing::warn!("leave the container {name} alone: its name is not that of an instance"),
         }
     }
@@ -50,14 +52,59 @@ pub(crate) async fn adopt(parts: &Parts, assignment: &Assignment) -> Result<Obse
 
 /// Looks at one instance. If its shim doesn't say enough, the node task is told later to look again.
 pub(crate) async fn look(parts: &Parts, id: &InstanceId, assignment: &Assignment) -> Instance {
-    let instance = match timeout(SHIM_ANSWER_TIMEOUT, find(&parts.life.machine, id)).await {
-        Ok(Ok(Adopted::Live(container, state))) => live(parts, id, &container, &state, assignment),
-        Ok(Ok(Adopted::Dead(state))) => dead(state.as_deref()),
-        Ok(Err(error)) => failed(format!("{:#}", anyhow::Error::from(error))),
+    let machine = &parts.life.machine;
+    let found = async { anyhow::Ok((find(machine, id).await?, companions(machine, id).await?)) };
+    let mut instance = match timeout(SHIM_ANSWER_TIMEOUT, found).await {
+        Ok(Ok((Adopted::Live(container, state), others))) => {
+            live(parts, id, &container, &as_one(*state, &others), assignment)
+        }
+        Ok(Ok((Adopted::Dead(state), _))) => dead(state.as_deref()),
+        Ok(Err(error)) => failed(format!("{error:#}")),
         Err(_) => silent(parts, id),
     };
+    if matches!(instance.stage, Stage::Exited | Stage::Failed) {
+        kill_companions(machine, id);
+        if let Some(cause) = cause(machine, id) {
+            instance = Instance {
+                stage: Stage::Exited,
+                last_exit: Some(cause.exit),
+                message: cause.to_string(),
+                has_run: true,
+                ..instance
+            };
+        }
+    }
+    instance.see_containers(statuses(machine, id));
     tracing::info!(instance = %id, stage = ?instance.stage, "adopted");
     instance
+}
+
+/// The states of the companions that haven't finished. `None` for one whose shim is gone.
+async fn companions(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<State>>> {
+    let mut states = Vec::new();
+    for member in active(machine, id)?.iter().skip(1) {
+        states.push(match find(machine, member).await? {
+            Adopted::Live(_, state) => Some(*state),
+            Adopted::Dead(_) => None,
+        });
+    }
+    Ok(states)
+}
+
+/// The state of a task as if it had one container. It is restored only when all of its containers are.
+fn as_one(mut main: State, companions: &[Option<State>]) -> State {
+    for companion in companions {
+        main.filling |= main.exit.is_none() && companion.as_ref().is_some_and(|state| state.filling);
+        if main.held == Some(Hook::PostRestore) {
+            main.held = match companion {
+                Some(state) if state.started_at_ms.is_some() => main.held,
+                Some(state) if state.phase == Phase::Restoring => state.held,
+                // As a restore that was cut short.
+                Some(_) | None => Some(Hook::SetupNamespaces),
+            };
+        }
+    }
+    main
 }
 
 /// The state of an instance of which nobody knows whether it runs. Nothing may be done to it until that is known.
@@ -83,6 +130,12 @@ fn live(
         // CRIU works on without the agent. In a moment it either waits in its last hook, or the container runs.
         return silent(parts, id);
     }
+    if (state.phase == Phase::Running || state.held == Some(Hook::PostRestore))
+        && let Err(error) = watch_companions(&parts.life, id)
+    {
+        tracing::warn!(instance = %id, "{error:#}");
+        return silent(parts, id);
+    }
     if state.phase != Phase::Exited
         && let Err(error) = watch(parts.life.clone(), id.clone(), container)
     {
@@ -105,7 +158,7 @@ fn live(
         Phase::Created => failed(AGENT_RESTARTED.into()),
         Phase::Exited => dead(Some(state)),
     };
-    instance.health = recall(&parts.life.machine, id).map(|known| known.standing).unwrap_or_default();
+    instance.health = standing(&parts.life.machine, id);
     instance.filling = state.filling;
     instance.has_run |= state.phase == Phase::Running;
     if state.filling {

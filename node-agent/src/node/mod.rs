@@ -117,10 +117,12 @@ impl Node {
             }
             Message::Assigned(assignment) => self.accept(*assignment).await,
             Message::Renewed => self.renew_leases(),
+            Message::Containers(id) => self.see_containers(&id),
             Message::Found(id) => self.look(id).await,
             Message::Happened(id, event) => {
                 tracing::debug!(instance = %id, ?event, "happened");
                 self.observed.observe(&id, event, unix_ms());
+                self.see_containers(&id);
             }
             Message::Receive(migration, source, reply) => {
                 // If the other node has given up, nobody waits for the answer.
@@ -128,6 +130,15 @@ impl Node {
             }
         }
         Ok(())
+    }
+
+    /// Looks at the containers of a task that has several.
+    fn see_containers(&mut self, id: &InstanceId) {
+        let is_alone =
+            self.page.assignment.tasks.get(&id.task).is_some_and(|task| task.template.containers.len() == 1);
+        if let Some(instance) = self.observed.instances.get_mut(id).filter(|_| !is_alone) {
+            instance.see_containers(life::statuses(&self.machine, id));
+        }
     }
 
     /// Accepts a new assignment. It goes to the ledger before anything is done by it.

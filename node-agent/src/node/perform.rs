@@ -7,7 +7,7 @@ use crate::probe::{self, Turns};
 use crate::receive::{self, Target};
 use crate::send::{self, Source};
 use agent_core::{Action, Event};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::restore::Connections;
 use container_runtime::trim_heap;
 use dray_model::assignment::TaskAssignment;
@@ -57,13 +57,19 @@ pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel
                     let _ = tell.send(());
                     None
                 }
-                Err(message) => Some(Event::StartFailed { message }),
+                Err(error) => Some(error.downcast().map_or_else(
+                    |error| Event::StartFailed { message: format!("{error:#}") },
+                    Event::InitFailed,
+                )),
             }
         }
         Action::Prepare(migration) => {
             cancellable(&cancel, life::prepare(&parts.life, &id, &migration.task, Connections::Keep))
                 .await
-                .map_or_else(|message| Some(Event::Broken { message }), |()| Some(Event::Prepared))
+                .map_or_else(
+                    |error| Some(Event::Broken { message: format!("{error:#}") }),
+                    |()| Some(Event::Prepared),
+                )
         }
         Action::Send(migration) => {
             let _turn = parts.turns.take(&id).await;
@@ -110,12 +116,12 @@ async fn start(
 }
 
 /// Works until the work is done or cancelled. What cancelled work leaves behind is removed by the next action.
-async fn cancellable<F>(cancel: &CancellationToken, work: F) -> Result<(), String>
+async fn cancellable<F>(cancel: &CancellationToken, work: F) -> Result<()>
 where
     F: Future<Output = Result<()>>,
 {
     tokio::select! {
-        done = work => done.map_err(|error| format!("{error:#}")),
-        () = cancel.cancelled() => Err("no longer wanted".into()),
+        done = work => done,
+        () = cancel.cancelled() => Err(anyhow!("no longer wanted")),
     }
 }

@@ -2,11 +2,10 @@
 
 use super::turns::Turn;
 use super::{command, http};
-use crate::instance::runtime_id;
+use crate::instance::{Member, runtime_id};
 use crate::machine::Machine;
 use agent_core::health::Failure;
 use dray_model::health::Check;
-use dray_model::ids::InstanceId;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -16,14 +15,14 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 /// Whether a container is frozen, so that it can't answer. If nobody knows, it isn't.
-pub(super) fn is_frozen(machine: &Machine, id: &InstanceId) -> bool {
+pub(super) fn is_frozen(machine: &Machine, id: &Member) -> bool {
     machine.cgroups.instance(&runtime_id(id)).is_frozen().unwrap_or_default()
 }
 
 /// Asks a container. If this is dropped, the question is called off. The turn is over when nothing is left of the question.
 pub(super) async fn ask(
     machine: &Machine,
-    (id, ip): (&InstanceId, Ipv4Addr),
+    (id, ip): (&Member, Ipv4Addr),
     check: &Check,
     turn: Turn,
 ) -> Result<(), Failure> {

@@ -2,12 +2,11 @@
 
 use super::ask::failure;
 use super::turns::Turn;
-use crate::instance::live;
+use crate::instance::{Member, live};
 use crate::machine::Machine;
 use agent_core::health::Failure;
 use anyhow::{Context as _, Result, anyhow};
 use container_runtime::{Exec, ExecExit, ExecRequest, ExecStdio};
-use dray_model::ids::InstanceId;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{Shutdown, shutdown};
 use std::fs::File;
@@ -23,7 +22,7 @@ const SHOWN_LETTERS: usize = 60;
 /// is left of the command.
 pub(super) async fn run(
     machine: &Machine,
-    id: &InstanceId,
+    id: &Member,
     command: &[String],
     turn: Turn,
 ) -> Result<(), Failure> {

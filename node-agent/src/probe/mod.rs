@@ -16,11 +16,12 @@ mod tests;
 mod tls;
 mod turns;
 
-pub(crate) use record::{recall, remember};
+pub(crate) use record::{recall, remember, standing};
 pub(crate) use turns::Turns;
 
 use crate::clock::unix_ms;
 use crate::handle::NodeHandle;
+use crate::instance::Member;
 use crate::machine::Machine;
 use agent_core::Event;
 use agent_core::health::{Checkup, Failure, Probes, Record, Role, Run, Standing};
@@ -29,6 +30,7 @@ use container_image::Healthcheck;
 use dray_model::assignment::TaskAssignment;
 use dray_model::health::{Check, Health, Probe};
 use dray_model::ids::InstanceId;
+use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,11 +102,28 @@ fn begin(examiner: Examiner, id: InstanceId) -> DropGuard {
 
 /// The checkup of a container that has just begun to run. An error of its image is shown when it is asked.
 pub(crate) async fn admit(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Standing {
-    let probes = probes(machine, task).await.unwrap_or_default();
-    let checkup = Checkup::begin(unix_ms());
-    let standing = checkup.standing(&probes);
-    remember(machine, id, &Record { checkup, standing: standing.clone() });
-    standing
+    let mut all = Standing::Ready;
+    for (member, own) in asked(id, task) {
+        let probes = probes(machine, &own).await.unwrap_or_default();
+        all = note(machine, &member, &Checkup::begin(unix_ms()), &probes);
+    }
+    all
+}
+
+/// The containers that are asked: all but the init containers.
+fn asked(id: &InstanceId, task: &TaskAssignment) -> impl Iterator<Item = (Member, TaskAssignment)> + use<> {
+    Member::all_of(id, task).into_iter().filter(|(_, own)| !own.template.container().init)
+}
+
+/// Keeps the checkup of one container. Returns what follows for its task.
+fn note(machine: &Machine, member: &Member, checkup: &Checkup, probes: &Probes) -> Standing {
+    let own = checkup.standing(probes);
+    remember(machine, member, &Record { checkup: checkup.clone(), standing: own.clone() });
+    // The record may not have been written.
+    match standing(machine, &member.instance) {
+        all if all == Standing::Ready || (own.is_ill() && !all.is_ill()) => own,
+        all => all,
+    }
 }
 
 /// The probes of a task: those of its manifest, or else that of its image.
@@ -142,9 +161,15 @@ struct Due {
     probe: Probe,
 }
 
-/// Asks a container again and again, and tells the node task what follows.
+/// Asks all containers of a task.
 async fn examine(examiner: &Examiner, id: &InstanceId) -> Result<()> {
-    let task = examiner.node.task(id)?;
+    let each = asked(id, &examiner.node.task(id)?)
+        .map(|(member, own)| async move { examine_one(examiner, &member, own).await });
+    try_join_all(each).await.map(drop)
+}
+
+/// Asks a container again and again, and tells the node task what follows.
+async fn examine_one(examiner: &Examiner, id: &Member, task: TaskAssignment) -> Result<()> {
     let probes = probes(&examiner.machine, &task).await?;
     let known = recall(&examiner.machine, id);
     let mut checkup = known.map_or_else(|| Checkup::resume(unix_ms()), |known| known.checkup);
@@ -152,7 +177,7 @@ async fn examine(examiner: &Examiner, id: &InstanceId) -> Result<()> {
         .into_iter()
         .filter_map(|role| Some((role, probes.of(role)?.clone())))
         .map(|(role, probe)| Due {
-            at: Instant::now() + first_pause(id, &checkup, role, &probe),
+            at: Instant::now() + first_pause(&id.instance, &checkup, role, &probe),
             role,
             probe,
         })
@@ -165,13 +190,15 @@ async fn examine(examiner: &Examiner, id: &InstanceId) -> Result<()> {
             due.at = asked_at + FROZEN_PAUSE;
             continue;
         };
+        if id.finished(&examiner.machine).is_some() {
+            return Ok(());
+        }
         let before = checkup.clone();
         checkup.hear(due.role, &due.probe, answer, unix_ms());
         due.at = asked_at + checkup.pause(due.role, &due.probe, unix_ms());
         if checkup != before {
-            let standing = checkup.standing(&probes);
-            remember(&examiner.machine, id, &Record { checkup: checkup.clone(), standing: standing.clone() });
-            examiner.node.happened(id, Event::Examined(standing)).await;
+            let standing = note(&examiner.machine, id, &checkup, &probes);
+            examiner.node.happened(&id.instance, Event::Examined(standing)).await;
         }
     }
 }
@@ -190,11 +217,11 @@ fn first_pause(id: &InstanceId, checkup: &Checkup, role: Role, probe: &Probe) ->
 /// Asks a container once. `None` if it is frozen, and so can't answer.
 async fn ask(
     examiner: &Examiner,
-    id: &InstanceId,
+    id: &Member,
     task: &TaskAssignment,
     probe: &Probe,
 ) -> Option<Result<(), Failure>> {
-    let turn = examiner.turns.take(id).await;
+    let turn = examiner.turns.take(&id.instance).await;
     let room = examiner.room.acquire().await.ok()?;
     if ask::is_frozen(&examiner.machine, id) {
         return None;

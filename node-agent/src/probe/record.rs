@@ -1,19 +1,20 @@
 //! What the probes of a container have come to, in a file beside the container's shim.
 
-use crate::instance::runtime_id;
+use crate::instance::{ContainerName, Member, active, runtime_id};
 use crate::machine::Machine;
-use agent_core::health::Record;
+use agent_core::health::{Record, Standing};
+use agent_core::several::worst;
 use anyhow::{Context as _, Result};
 use container_runtime::replace_file;
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 
-fn path(machine: &Machine, id: &InstanceId) -> PathBuf {
+fn path(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_run_dir(&runtime_id(id)).join("health.json")
 }
 
 /// Writes the record. If that fails, an agent that is started anew takes the container for one that works.
-pub(crate) fn remember(machine: &Machine, id: &InstanceId, record: &Record) {
+pub(crate) fn remember(machine: &Machine, id: &impl ContainerName, record: &Record) {
     let path = path(machine, id);
     let write = || -> Result<()> {
         let text = serde_json::to_vec(record)?;
@@ -25,6 +26,15 @@ pub(crate) fn remember(machine: &Machine, id: &InstanceId, record: &Record) {
 }
 
 /// Reads the record. `None` if there is none that can be understood.
-pub(crate) fn recall(machine: &Machine, id: &InstanceId) -> Option<Record> {
+pub(crate) fn recall(machine: &Machine, id: &impl ContainerName) -> Option<Record> {
     serde_json::from_slice(&std::fs::read(path(machine, id)).ok()?).ok()
+}
+
+/// What follows for a task from the records of all its containers.
+pub(crate) fn standing(machine: &Machine, id: &InstanceId) -> Standing {
+    let of = |member: &Member| recall(machine, member).map(|known| known.standing).unwrap_or_default();
+    match active(machine, id).unwrap_or_default().as_slice() {
+        [only] => of(only),
+        all => worst(all.iter().map(|member| (member.name.clone(), of(member)))),
+    }
 }

@@ -67,7 +67,7 @@ fn admitted(task: &TaskAssignment, catalog: &Catalog) -> Option<BTreeSet<Ipv4Add
     let services = names.iter().filter_map(|name| catalog.services.get(name));
     let mut admitted: BTreeSet<Ipv4Addr> =
         services.flat_map(|s| s.tasks.values()).map(|task| task.ip).collect();
-    let is_published = task.template.container().ports.iter().any(|port| port.publish.is_some());
+    let is_published = task.template.ports().any(|port| port.publish.is_some());
     if is_published || names.iter().any(|name| name.as_str() == NetworkPolicy::NODES) {
         admitted.extend(catalog.nodes.values().map(|node| node.ip));
     }

@@ -107,7 +107,7 @@ async fn attend(
     answer: &Answer,
 ) -> Result<Vec<Step>> {
     let (tell, told) = oneshot::channel();
-    let mut ready = Ready::make(target, &incoming.id, incoming.migration.task.ip, told).await?;
+    let mut ready = Ready::make(target, &incoming.id, &incoming.migration.task, told).await?;
     // The node task knows that the task is coming, so its end may be told from now on.
     let _ = tell.send(());
     let done = tokio::select! {

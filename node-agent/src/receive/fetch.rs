@@ -10,8 +10,8 @@
 //! can't reach it, either. Then the pager kills the container.
 
 use super::Target;
-use crate::instance::find;
-use crate::transfer::{Watched, decode, runs};
+use crate::instance::{Member, active, find};
+use crate::transfer::{Watched, decode, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::pager::supply::{Line, SUPPLY_BYTES_MAX, Supply, Want};
 use container_checkpoint::{Ranges, Span};
@@ -24,6 +24,7 @@ use dray_proto::tls::Peer;
 use dray_proto::v1::pages_request::Message;
 use dray_proto::v1::peer_client::PeerClient;
 use dray_proto::v1::{PagesRequest, PagesResponse, PagesStart, PagesWanted};
+use futures::future::join_all;
 use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
@@ -36,6 +37,9 @@ use tonic::{Code, Status, Streaming};
 
 /// The pause before the source is called again.
 const SOURCE_RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The pause between two looks at a companion whose restore hasn't begun yet.
+const COMPANION_PAUSE: Duration = Duration::from_millis(2);
+
 /// How long the source may take to answer.
 const SOURCE_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many questions may wait for the source's answer. Further ones wait in the pager.
@@ -71,7 +75,14 @@ pub(crate) fn fetch(target: &Target, id: &InstanceId) {
         // The ledger of an earlier agent may not have the migration yet. A leader's word has.
         let known = assignment.wait_for(|now| now.generation > 0 || incoming(now, &id).is_some()).await;
         let Some(migration) = known.ok().and_then(|now| incoming(&now, &id)) else { return };
-        keep(&target, &id).await;
+        let members = loop {
+            match active(&target.machine, &id) {
+                Ok(members) => break members,
+                Err(error) => tracing::warn!(instance = %id, "list the containers: {error:#}"),
+            }
+            tokio::time::sleep(SOURCE_RETRY_PAUSE).await;
+        };
+        join_all(members.iter().map(|member| keep(&target, member))).await;
         target.transfers.forget(migration.migration);
     });
 }
@@ -92,12 +103,13 @@ fn is_given_up(assignment: &Assignment, id: &InstanceId) -> bool {
 }
 
 /// Fetches until the instance has all of its memory, or is gone.
-async fn keep(target: &Target, id: &InstanceId) {
-    while let Some(container) = filling(target, id).await {
+async fn keep(target: &Target, member: &Member) {
+    let id = &member.instance;
+    while let Some(container) = filling(target, member).await {
         let migration = incoming(&target.node.assignment(), id);
         let lost = match migration {
             None => Some("its source has given it up".to_owned()),
-            Some(migration) => match session(target, &container, &migration).await {
+            Some(migration) => match session(target, (&container, member.number), &migration).await {
                 Ok(()) => None,
                 Err(Broken::Lost(reason)) => Some(reason),
                 Err(Broken::Cut(error)) => {
@@ -117,12 +129,13 @@ async fn keep(target: &Target, id: &InstanceId) {
 }
 
 /// The container, as long as a pager fills its memory, or will do so.
-async fn filling(target: &Target, id: &InstanceId) -> Option<Container> {
-    match find(&target.machine, id).await.ok()? {
-        Adopted::Live(container, state) => {
-            (state.filling || state.phase == Phase::Restoring).then_some(container)
+async fn filling(target: &Target, id: &Member) -> Option<Container> {
+    loop {
+        let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else { return None };
+        if state.phase != Phase::Prepared {
+            return (state.filling || state.phase == Phase::Restoring).then_some(container);
         }
-        Adopted::Dead(_) => None,
+        tokio::time::sleep(COMPANION_PAUSE).await;
     }
 }
 
@@ -147,15 +160,15 @@ async fn bring(line: &AsyncFd<Line>, supply: Supply<'_>) -> io::Result<()> {
 /// Brings the pager everything that it asks for, until it hangs up.
 async fn session(
     target: &Target,
-    container: &Container,
+    (container, number): (&Container, u32),
     migration: &MigrationAssignment,
 ) -> Result<(), Broken> {
     let channel = target
         .machine
         .credentials
         .channel_to(&migration.peer_address.to_string(), Whom::Exactly(Peer::Node(migration.peer.clone())))?;
-    let mut urgent = Lane::open(channel.clone(), migration.migration, false).await?;
-    let mut background = Lane::open(channel, migration.migration, true).await?;
+    let mut urgent = Lane::open(channel.clone(), migration.migration, number, false).await?;
+    let mut background = Lane::open(channel, migration.migration, number, true).await?;
     let container = container.clone();
     let line = target.machine.blocking(move |_| Ok(container.supply()?)).await?;
     let line = attend(line)?;
@@ -182,13 +195,20 @@ async fn session(
 
 /// One stream to the source. It answers in the order of the questions.
 struct Lane {
+    /// The number of the container whose memory is fetched.
+    container: u32,
     questions: mpsc::Sender<PagesRequest>,
     answers: Streaming<PagesResponse>,
     asked: VecDeque<Want>,
 }
 
 impl Lane {
-    async fn open(channel: Channel, migration: MigrationId, background: bool) -> Result<Lane, Broken> {
+    async fn open(
+        channel: Channel,
+        migration: MigrationId,
+        container: u32,
+        background: bool,
+    ) -> Result<Lane, Broken> {
         // One more, for the start.
         let (questions, stream) = mpsc::channel(WANTS + 1);
         let start = PagesStart { migration: migration.to_string(), background };
@@ -198,7 +218,7 @@ impl Lane {
         let opened =
             tokio::time::timeout(SOURCE_ANSWER_TIMEOUT, opened).await.context("the source doesn't answer")?;
         let answers = opened.map_err(|status| broken(&status))?.into_inner();
-        Ok(Lane { questions, answers, asked: VecDeque::new() })
+        Ok(Lane { container, questions, answers, asked: VecDeque::new() })
     }
 
     fn has_room(&self) -> bool {
@@ -206,7 +226,10 @@ impl Lane {
     }
 
     fn ask(&mut self, want: Want) -> Result<()> {
-        let wanted = PagesWanted { process: want.process, runs: runs(&Ranges::from_iter([want.pages])) };
+        let wanted = PagesWanted {
+            process: process_number(self.container, want.process),
+            runs: runs(&Ranges::from_iter([want.pages])),
+        };
         self.questions.try_send(PagesRequest { message: Some(Message::Wanted(wanted)) })?;
         self.asked.push_back(want);
         Ok(())
@@ -220,18 +243,21 @@ impl Lane {
     ) -> Result<(), Broken> {
         let answer = answer.map_err(|status| broken(&status))?.context("the source has hung up")?;
         let want = self.asked.pop_front().context("the source answers a question that wasn't asked")?;
-        Ok(deliver(line, &want, answer).await?)
+        Ok(deliver(line, self.container, &want, answer).await?)
     }
 }
 
 /// Brings the pages of an answer to the pager. Pages that the answer leaves out have only zeros.
-async fn deliver(line: &AsyncFd<Line>, want: &Want, answer: PagesResponse) -> Result<()> {
+async fn deliver(line: &AsyncFd<Line>, container: u32, want: &Want, answer: PagesResponse) -> Result<()> {
     let process = want.process;
     let mut zeros = Ranges::from_iter([want.pages]);
     for message in answer.pages {
         let pages = decode(message)?;
         let foreign = pages.ranges.subtract(&Ranges::from_iter([want.pages]));
-        ensure!(pages.process == process && foreign.is_empty(), "the source answers with other pages");
+        ensure!(
+            pages.process == process_number(container, process) && foreign.is_empty(),
+            "the source answers with other pages"
+        );
         zeros = zeros.subtract(&pages.ranges);
         let mut data = pages.data;
         for span in pages.ranges.iter() {

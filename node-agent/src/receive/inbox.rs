@@ -46,8 +46,8 @@ pub(crate) struct Inbox {
 /// What the restore needs to know of a task after everything has arrived.
 pub(crate) struct Received {
     pub(crate) note: Note,
-    /// The memory that was sent page by page. There is none if CRIU's images have all of it.
-    pub(crate) memory: Option<SealedStore>,
+    /// The memory that was sent page by page, by the numbers of the containers. There is none if CRIU's images have all of it.
+    pub(crate) memory: BTreeMap<u32, SealedStore>,
 }
 
 impl Inbox {
@@ -161,10 +161,12 @@ impl Inbox {
         ensure!(self.open.is_empty(), "the source did not end what it began");
         ensure!(self.bytes == sent_bytes, "{} bytes arrived, but {sent_bytes} were sent", self.bytes);
         let files = std::mem::take(&mut self.files);
-        let memory = match self.storing {
-            Some(storing) => Some(storing.end().await?.seal().context("close the memory's store")?),
-            None => None,
-        };
+        let mut memory = BTreeMap::new();
+        if let Some(storing) = self.storing {
+            for (container, store) in storing.end().await? {
+                memory.insert(container, store.seal().context("close the memory's store")?);
+            }
+        }
         clock.lap("receive");
         if !self.coming.volumes.is_empty() {
             complete_volumes(&self.target.machine, self.coming.clone(), files).await?;

@@ -3,7 +3,7 @@
 use super::Target;
 use crate::clock::{unix_ms, unix_us};
 use crate::failpoint;
-use crate::instance::{find, forget_dump, live, trees};
+use crate::instance::{active, find, forget_dump, live, trees};
 use crate::life::{self, Packets, model_exit};
 use crate::machine::Machine;
 use agent_core::Event;
@@ -90,9 +90,16 @@ pub(super) async fn try_release(
         failpoint::reach(&target.machine.config.name, "target-resuming").await?;
         let instance = id.clone();
         let resume = move |machine: &Machine| {
-            let (container, _) = live(machine, &instance)?;
-            container.lease(lease)?;
-            run(&container)
+            // All containers go on at the same time. The main container is told last: as long as it waits, the next agent releases all.
+            let mut released = Vec::new();
+            for member in active(machine, &instance)?.iter().rev() {
+                let (container, _) = live(machine, member)?;
+                if container.lease(lease)?.held == Some(Hook::PostRestore) && !member.is_main() {
+                    container.answer(Hook::PostRestore, true)?;
+                }
+                released.push(container);
+            }
+            released.iter().rev().try_for_each(run)
         };
         target.machine.blocking(resume).await
     };

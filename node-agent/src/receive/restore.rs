@@ -5,17 +5,21 @@ use super::fetch::fetch;
 use super::inbox::Received;
 use crate::clock::Clock;
 use crate::failpoint;
-use crate::instance::runtime_id;
-use crate::life::{Packets, connect, give_back, let_ping, watch_when};
+use crate::instance::{Member, live, members, runtime_id};
+use crate::life::{Packets, connect, give_back, let_ping, watch_companion, watch_when};
 use crate::machine::Machine;
-use crate::probe::remember;
+use crate::probe::{remember, standing};
+use crate::transfer::Note;
 use agent_core::Event;
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use container_checkpoint::SealedStore;
 use container_checkpoint::criu::QuickMoves;
 use container_network::{Incoming, NetNs, Outgoing, add_own_address};
 use container_runtime::{Adopted, Container, Event as ShimEvent, Hook};
+use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
+use futures::future::try_join_all;
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,6 +43,10 @@ pub(crate) struct Ready {
     pub(super) also: Option<Ipv4Addr>,
     container: Container,
     events: broadcast::Receiver<Arc<ShimEvent>>,
+    /// The task's other containers, once it is known which of them run.
+    companions: Vec<Companion>,
+    /// Whether the containers share a pid namespace.
+    share_processes: bool,
     incoming: Option<Incoming>,
     /// Whether packets for the task may be kept back by now.
     holding: bool,
@@ -46,14 +54,22 @@ pub(crate) struct Ready {
     moves: Option<QuickMoves>,
 }
 
+/// A container beside the main one that is to be restored.
+struct Companion {
+    member: Member,
+    container: Container,
+    events: broadcast::Receiver<Arc<ShimEvent>>,
+}
+
 impl Ready {
     /// Finds the shim that waits for the task. The container's end is told only after `told` has come.
     pub(crate) async fn make(
         target: &Target,
         id: &InstanceId,
-        ip: Ipv4Addr,
+        task: &TaskAssignment,
         told: oneshot::Receiver<()>,
     ) -> Result<Ready> {
+        let ip = task.ip;
         let name = id.clone();
         let container = target
             .machine
@@ -72,6 +88,8 @@ impl Ready {
             container,
             events,
             incoming,
+            companions: Vec::new(),
+            share_processes: task.template.share_processes,
             holding: false,
             moves: None,
         })
@@ -103,17 +121,21 @@ impl Ready {
     }
 
     /// Restores the task. When this returns, CRIU keeps it still, and nothing of it has run.
-    pub(crate) async fn restore(&mut self, received: Received, clock: &mut Clock) -> Result<()> {
+    pub(crate) async fn restore(&mut self, mut received: Received, clock: &mut Clock) -> Result<()> {
         self.frozen().await?;
-        let (target, id) = (&self.target, &self.id);
-        if received.memory.is_some() {
+        self.find_companions(&received.note)?;
+        let (target, id) = (&self.target.clone(), &self.id.clone());
+        if !received.memory.is_empty() {
             target.node.happened(id, Event::Filling).await;
         }
-        begin(&target.machine, &self.container, received.memory).await?;
+        begin(&target.machine, &self.container, received.memory.remove(&0)).await?;
         fetch(target, id);
         let pid = held(&mut self.events, Hook::SetupNamespaces).await?;
         failpoint::reach(&target.machine.config.name, "target-joining").await?;
         clock.lap("restore namespaces");
+        if received.note.busy_loopback {
+            loopback(&target.machine, pid, NetNs::close_loopback).await?;
+        }
         let joined = join(&target.machine, id, (self.ip, self.also), pid).await;
         clock.lap("connect");
         let answered = match joined {
@@ -126,13 +148,21 @@ impl Ready {
             Ok(outgoing) => outgoing,
             Err(error) => return Err(reason(&mut self.events).await.unwrap_or(error)),
         };
+        if !self.share_processes {
+            for Companion { member, container, .. } in &self.companions {
+                begin(&target.machine, container, received.memory.remove(&member.number)).await?;
+            }
+        }
         // While CRIU makes the processes. Nothing of them has run.
         let network = target.machine.network()?;
         network.lead_back(&received.note.flows).await.context("lead its connections to the outside back")?;
         let moves = self.moves.take();
         // Dropping this waits for a thread.
         tokio::task::spawn_blocking(move || drop(moves));
-        held(&mut self.events, Hook::PostRestore).await?;
+        self.await_processes(received.memory).await?;
+        if received.note.busy_loopback {
+            loopback(&target.machine, pid, NetNs::open_loopback).await?;
+        }
         clock.lap("restore processes");
         find_peers(&target.machine, pid);
         tokio::spawn({
@@ -141,16 +171,66 @@ impl Ready {
         });
         if let Some(health) = received.note.health {
             remember(&target.machine, id, &health);
-            target.node.happened(id, Event::Examined(health.standing)).await;
+            let all =
+                if self.companions.is_empty() { health.standing } else { standing(&target.machine, id) };
+            target.node.happened(id, Event::Examined(all)).await;
         }
         let incoming = self.incoming.take().context("the task was restored already")?;
         target.life.packets.put(id, Packets { incoming, outgoing, frozen_us: received.note.frozen_us });
         Ok(())
     }
 
+    /// Takes in what the source says of the other containers, and begins to watch those that are to be restored.
+    fn find_companions(&mut self, note: &Note) -> Result<()> {
+        let machine = &self.target.machine;
+        for member in members(machine, &self.id)?.into_iter().skip(1) {
+            let said = note
+                .companions
+                .get(&member.name)
+                .with_context(|| format!("the source has no container {}", member.name))?;
+            if let Some(exit) = &said.finished {
+                member.note_finished(machine, exit)?;
+                // Its CRIU needn't wait any longer. An init container has neither a shim nor a CRIU here.
+                let _none = live(machine, &member).map(|(container, _)| container.release());
+                continue;
+            }
+            said.health.iter().for_each(|health| remember(machine, &member, health));
+            let (container, _) = live(machine, &member).map_err(|error| member.blame(error))?;
+            let events = watch_companion(&self.target.life, member.clone(), &container)?;
+            self.companions.push(Companion { member, container, events });
+        }
+        Ok(())
+    }
+
+    /// Waits until the processes of all containers are there. In a shared pid namespace the companions are only now restored, one
+    /// after the other: a helper of one CRIU could take a pid that another CRIU needs.
+    async fn await_processes(&mut self, mut memory: BTreeMap<u32, SealedStore>) -> Result<()> {
+        let main = held(&mut self.events, Hook::PostRestore);
+        if !self.share_processes {
+            let others = try_join_all(self.companions.iter_mut().map(Companion::restored));
+            return futures::try_join!(others, main).map(drop);
+        }
+        main.await?;
+        for companion in &mut self.companions {
+            begin(&self.target.machine, &companion.container, memory.remove(&companion.member.number))
+                .await?;
+            companion.restored().await?;
+        }
+        Ok(())
+    }
+
     /// An error if CRIU doesn't keep the task still any more. This is the last check before the migration can commit,
     /// so the shim is asked: its word may not have arrived here yet.
     pub(crate) async fn ensure_held(&mut self) -> Result<()> {
+        for Companion { member, container, .. } in &self.companions {
+            let container = container.clone();
+            let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
+            ensure!(
+                state.held == Some(Hook::PostRestore),
+                "CRIU no longer keeps container {} still",
+                member.name
+            );
+        }
         let container = self.container.clone();
         let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
         if state.held == Some(Hook::PostRestore) {
@@ -170,6 +250,12 @@ impl Ready {
     }
 }
 
+impl Companion {
+    async fn restored(&mut self) -> Result<i32> {
+        held(&mut self.events, Hook::PostRestore).await.map_err(|error| self.member.blame(error))
+    }
+}
+
 async fn begin(machine: &Machine, container: &Container, memory: Option<SealedStore>) -> Result<()> {
     let container = container.clone();
     machine
@@ -181,6 +267,11 @@ async fn begin(machine: &Machine, container: &Container, memory: Option<SealedSt
             Ok(())
         })
         .await
+}
+
+async fn loopback(machine: &Machine, pid: i32, change: fn(&NetNs) -> std::io::Result<()>) -> Result<()> {
+    let changed = machine.blocking(move |_| Ok(change(&NetNs::of_pid(u32::try_from(pid)?)?)?));
+    changed.await.context("protect the connections between its containers with nft")
 }
 
 /// Connects the restored network namespace. A shield lets no packet through yet.

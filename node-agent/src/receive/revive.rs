@@ -37,7 +37,7 @@ pub(crate) async fn revive(
     let needs = check(&target.machine, &file)?;
     prepare(&target.life, id, task, Connections::Close).await?;
     let who = Who { ip: task.ip, had_ids: Some(file.header().first_id) };
-    let mut ready = Ready::make(target, id, task.ip, told).await?;
+    let mut ready = Ready::make(target, id, task, told).await?;
     // Sockets may be bound to the address of the task that was captured.
     ready.also = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
     let inbox = Inbox::new(target, Coming { id: id.clone(), who, needs, volumes: task.volumes.clone() });

@@ -2,12 +2,16 @@
 
 use super::Target;
 use super::budget::{Share, most_bytes};
-use crate::transfer::{Pages, STORE_ITEMS, decode, ranges};
+use crate::instance::members;
+use crate::transfer::{Pages, STORE_ITEMS, container_and_pid, decode, ranges};
 use anyhow::{Context as _, Result, ensure};
+use container_checkpoint::PAGE_BYTES;
 use container_checkpoint::pages::Store;
 use dray_model::ids::InstanceId;
 use dray_proto::v1::{MigrateCarried, MigrateDrop, MigrateMissing, MigratePages};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::PathBuf;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -37,7 +41,7 @@ pub(super) type Stores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<Word>>>
 /// A store that is being filled by its thread.
 pub(super) struct Storing {
     words: mpsc::Sender<Word>,
-    work: JoinHandle<Result<Store>>,
+    work: JoinHandle<Result<BTreeMap<u32, Store>>>,
     /// Kept until everything has arrived.
     _share: Share,
     _arriving: Arriving,
@@ -59,14 +63,28 @@ impl Storing {
     /// Begins a store for a task that says it needs so many bytes.
     pub(super) fn begin(target: &Target, id: &InstanceId, needs_bytes: u64) -> Result<Storing> {
         let share = target.budget.share(needs_bytes)?;
-        let mut store = Store::create(&target.machine.config.data_dir, share.bytes)?;
+        let containers = members(&target.machine, id)?.len() as u64;
+        // Nobody knows which container has the memory. Only a share that is too small for the task is divided.
+        let store_bytes = if share.bytes >= needs_bytes {
+            share.bytes
+        } else {
+            share.bytes / containers / PAGE_BYTES * PAGE_BYTES
+        };
+        let mut memory = Memory {
+            stores: BTreeMap::new(),
+            dir: target.machine.config.data_dir.clone(),
+            containers,
+            store_bytes,
+        };
+        // The main container always gets a pager, which says when the task has all of its memory.
+        memory.store(0)?;
         let (words, mut inbox) = mpsc::channel(STORE_ITEMS);
         let work = tokio::task::spawn_blocking(move || {
             while let Some(word) = inbox.blocking_recv().filter(|word| !matches!(word, Word::Last)) {
-                perform(&mut store, word)?;
-                check(&store, needs_bytes)?;
+                perform(&mut memory, word)?;
+                check(memory.stores.values(), needs_bytes)?;
             }
-            Ok(store)
+            Ok(memory.stores)
         });
         target.stores.send_modify(|stores| drop(stores.insert(id.clone(), words.clone())));
         let arriving = Arriving { stores: target.stores.clone(), id: id.clone() };
@@ -84,22 +102,53 @@ impl Storing {
         self.put(Word::Settle(done)).await && settled.await.is_ok()
     }
 
-    /// Ends the thread. Returns the store, or why the thread has failed.
-    pub(super) async fn end(self) -> Result<Store> {
+    /// Ends the thread. Returns the stores by the numbers of their containers, or why the thread has failed.
+    pub(super) async fn end(self) -> Result<BTreeMap<u32, Store>> {
         // If the thread has ended already, its result says why.
         let _ = self.words.send(Word::Last).await;
         self.work.await.context("a worker panicked")?.context("store the memory")
     }
 }
 
-fn perform(store: &mut Store, word: Word) -> Result<()> {
+/// The memory of a task: a store for each container.
+struct Memory {
+    stores: BTreeMap<u32, Store>,
+    dir: PathBuf,
+    containers: u64,
+    /// How many bytes each store may keep in this node's memory.
+    store_bytes: u64,
+}
+
+impl Memory {
+    /// The store of a process's container, and the process's pid in that container.
+    fn store(&mut self, process: u32) -> Result<(&mut Store, u32)> {
+        let (container, pid) = container_and_pid(process);
+        ensure!(u64::from(container) < self.containers, "the task has no container with process {process}");
+        let store = match self.stores.entry(container) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Store::create(&self.dir, self.store_bytes)?),
+        };
+        Ok((store, pid))
+    }
+}
+
+fn perform(memory: &mut Memory, word: Word) -> Result<()> {
     match word {
-        Word::Pages(message) => write(store, decode(message)?)?,
-        Word::Unpacked(pages) => write(store, pages)?,
-        Word::Drop(message) => store.drop_pages(message.process, &ranges(&message.runs)?),
-        Word::Missing(message) => store.miss(message.process, &ranges(&message.runs)?)?,
-        Word::Forget(process) => store.forget(process),
-        Word::Carried(message) => store.set_carried(message.process, ranges(&message.runs)?)?,
+        Word::Pages(message) => write(memory, decode(message)?)?,
+        Word::Unpacked(pages) => write(memory, pages)?,
+        Word::Drop(message) => {
+            let (store, pid) = memory.store(message.process)?;
+            store.drop_pages(pid, &ranges(&message.runs)?);
+        }
+        Word::Missing(message) => {
+            let (store, pid) = memory.store(message.process)?;
+            store.miss(pid, &ranges(&message.runs)?)?;
+        }
+        Word::Forget(process) => memory.store(process).map(|(store, pid)| store.forget(pid))?,
+        Word::Carried(message) => {
+            let (store, pid) = memory.store(message.process)?;
+            store.set_carried(pid, ranges(&message.runs)?)?;
+        }
         // If nobody waits any more, nobody needs the answer.
         Word::Settle(done) => drop(done.send(())),
         Word::Last => {}
@@ -107,18 +156,19 @@ fn perform(store: &mut Store, word: Word) -> Result<()> {
     Ok(())
 }
 
-fn write(store: &mut Store, pages: Pages) -> Result<()> {
+fn write(memory: &mut Memory, pages: Pages) -> Result<()> {
+    let (store, pid) = memory.store(pages.process)?;
     let mut rest = pages.data;
     for span in pages.ranges.iter() {
         let bytes = rest.split_to(usize::try_from(span.bytes())?);
-        store.write(pages.process, span.start, &bytes)?;
+        store.write(pid, span.start, &bytes)?;
     }
     Ok(())
 }
 
 /// An error if a source sends much more than it has announced. It could fill this node's disk.
-fn check(store: &Store, needs_bytes: u64) -> Result<()> {
-    let (bytes, most) = (store.bytes(), most_bytes(needs_bytes));
+fn check<'a>(stores: impl IntoIterator<Item = &'a Store>, needs_bytes: u64) -> Result<()> {
+    let (bytes, most) = (stores.into_iter().map(Store::bytes).sum::<u64>(), most_bytes(needs_bytes));
     ensure!(
         bytes <= most,
         "the source sends more than {most} bytes of memory, after it had said that the task has {needs_bytes}"
@@ -136,9 +186,9 @@ mod tests {
         let mut store = Store::create(&std::env::temp_dir(), 1 << 20).unwrap();
         let page = 1 << 12;
         store.miss(1, &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }])).unwrap();
-        check(&store, page).unwrap();
+        check([&store], page).unwrap();
         store.write(1, 1 << 40, &[1; 4096]).unwrap();
-        let refused = check(&store, page).unwrap_err().to_string();
+        let refused = check([&store], page).unwrap_err().to_string();
         assert!(refused.contains("the source sends more than 1073758208 bytes"), "{refused}");
     }
 }

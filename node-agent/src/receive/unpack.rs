@@ -3,8 +3,8 @@
 use super::budget::most_bytes;
 use crate::failpoint;
 use crate::instance::{
-    Home, dump_dir, dump_room, fresh_dir, live, log_dir, previous_log_dir, remove_file, trees, upper_dir,
-    volumes,
+    Home, Member, dump_dir, dump_room, fresh_dir, live, log_dir, members, previous_log_dir, remove_file,
+    trees, upper_dir, volumes,
 };
 use crate::machine::Machine;
 use crate::transfer::{Archive, Note, Reader};
@@ -53,7 +53,9 @@ pub(crate) fn take(
     files: Option<Files>,
     mut reader: Reader,
 ) -> Result<Taken> {
-    let Coming { id, who, .. } = coming;
+    let (companion, archive) = archive.split();
+    let id = members(machine, &coming.id)?.into_iter().find(|member| member.companion() == companion);
+    let (id, who) = (&id.context("the task has no such container")?, coming.who);
     if *archive == Archive::Note {
         let mut note = Vec::new();
         reader.take(NOTE_BYTES_MAX).read_to_end(&mut note)?;
@@ -62,7 +64,7 @@ pub(crate) fn take(
     Handle::current().block_on(failpoint::reach(&machine.config.name, "target-unpacking"))?;
     let mut files = match files {
         Some(files) => files,
-        None => open(machine, coming, archive)?,
+        None => open(machine, coming, id, archive)?,
     };
     match &mut files {
         Files::Tree(tree) => drop(tree.apply(&mut reader)?),
@@ -78,20 +80,20 @@ pub(crate) fn take(
         Archive::Tmpfs(_) => {
             let ids = machine.root_id(who.ip)?;
             if let Some(had) = who.had_ids.filter(|had| *had != ids) {
-                shift(&root(machine, coming, archive)?, had, ids)?;
+                shift(&root(machine, coming, id, archive)?, had, ids)?;
             }
         }
         Archive::Log => ensure_plain(&log_dir(machine, id))?,
         Archive::PreviousLog => ensure_plain(&previous_log_dir(machine, id))?,
-        Archive::Note | Archive::Files | Archive::Volume(_) | Archive::Blocks(_) => {}
+        Archive::Note | Archive::Files | Archive::Volume(_) | Archive::Blocks(_) | Archive::Of(..) => {}
     }
     Ok(Taken::Files(files))
 }
 
 /// Begins to write an archive.
-fn open(machine: &Machine, coming: &Coming, archive: &Archive) -> Result<Files> {
+fn open(machine: &Machine, coming: &Coming, id: &Member, archive: &Archive) -> Result<Files> {
     let Archive::Blocks(name) = archive else {
-        let root = root(machine, coming, archive)?;
+        let root = root(machine, coming, id, archive)?;
         return Ok(Files::Tree(Tree::open(&root)?.limited(most(machine, &coming.needs, archive)?)));
     };
     let (home, size_bytes) = volume(machine, coming, name)?;
@@ -114,9 +116,12 @@ fn most(machine: &Machine, needs: &Needs, archive: &Archive) -> Result<u64> {
         Archive::Note => NOTE_BYTES_MAX,
         Archive::Checkpoint => most_bytes(needs.memory_bytes).min(dump_room(machine)?),
         Archive::Tmpfs(_) => most_bytes(needs.memory_bytes),
-        Archive::Files | Archive::Log | Archive::PreviousLog | Archive::Volume(_) | Archive::Blocks(_) => {
-            most_bytes(needs.disk_bytes)
-        }
+        Archive::Files
+        | Archive::Log
+        | Archive::PreviousLog
+        | Archive::Volume(_)
+        | Archive::Blocks(_)
+        | Archive::Of(..) => most_bytes(needs.disk_bytes),
     })
 }
 
@@ -172,8 +177,7 @@ fn shift_one(path: &Path, from: u32, to: u32) -> Result<Metadata> {
 }
 
 /// The empty directory into which an archive is written. The restore looks for it there.
-fn root(machine: &Machine, coming: &Coming, archive: &Archive) -> Result<PathBuf> {
-    let id = &coming.id;
+fn root(machine: &Machine, coming: &Coming, id: &Member, archive: &Archive) -> Result<PathBuf> {
     let dir = match archive {
         Archive::Note | Archive::Checkpoint => dump_dir(machine, id),
         Archive::Files => upper_dir(machine, id),
@@ -186,10 +190,10 @@ fn root(machine: &Machine, coming: &Coming, archive: &Archive) -> Result<PathBuf
             home.make(size_bytes)?;
             return Ok(home.files());
         }
-        Archive::Blocks(name) => bail!("the {name} is no directory"),
+        Archive::Blocks(name) | Archive::Of(name, _) => bail!("the {name} is no directory"),
         Archive::Volume(_) => {
             // The volume was made, empty, together with the container that mounts it.
-            let known = trees(machine, id)?.into_iter().find(|(known, _)| known == archive);
+            let known = trees(machine, &coming.id)?.into_iter().find(|(known, _)| known == archive);
             return Ok(known.with_context(|| format!("there is no {archive} here"))?.1);
         }
         Archive::Tmpfs(path) => {

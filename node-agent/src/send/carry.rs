@@ -3,12 +3,13 @@
 use super::Source;
 use super::freeze::Dumped;
 use super::stream::Stream;
+use super::subject::Subject;
 use super::trees::{self, SentTrees};
 use crate::clock::unix_us;
 use crate::failpoint;
-use crate::instance::dump_dir;
+use crate::instance::{Member, members};
 use crate::probe::recall;
-use crate::transfer::{Archive, Item, Note};
+use crate::transfer::{Archive, CompanionNote, Item, Note};
 use anyhow::{Context as _, Result};
 use container_checkpoint::criu::image::has_new_names;
 use container_checkpoint::dump::Phases;
@@ -16,6 +17,7 @@ use container_checkpoint::files::Source as Tree;
 use container_network::Flow;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Figures, Side, Step};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -23,11 +25,12 @@ use tokio::task::JoinHandle;
 /// Sends CRIU's images and the rest, and waits until the target says that it has everything.
 pub(super) async fn carry(
     source: &Source,
-    id: &InstanceId,
+    subject: &Subject,
     stream: &Stream,
     mut dumped: Dumped,
 ) -> Result<Figures> {
     let (began_us, began) = (unix_us(), Instant::now());
+    let id = &subject.member.instance;
     let flows = outside(source, id);
     let SentTrees { mut trees, mut volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("a worker panicked")??;
@@ -35,8 +38,18 @@ pub(super) async fn carry(
         (&mut dumped.memory).await.context("a worker panicked")?.context("send the rest of its memory")?;
     source.frozen.waited(id, began.elapsed());
     let flows = flows.await.context("a worker panicked")??;
-    let note = Note { frozen_us: dumped.frozen_us, health: recall(&source.machine, id), flows };
-    let dump = dump_dir(&source.machine, id);
+    let companions = companions(source, subject)?;
+    let note = Note {
+        frozen_us: dumped.frozen_us,
+        health: recall(&source.machine, id),
+        flows,
+        companions,
+        busy_loopback: subject.has_busy_loopback()?,
+    };
+    let dumps: Vec<_> = subject
+        .all()
+        .map(|one| (Archive::Checkpoint.of(one.member.companion()), one.spec.images.clone()))
+        .collect();
     let outbox = stream.outbox.clone();
     let frozen = source
         .machine
@@ -45,8 +58,12 @@ pub(super) async fn carry(
             serde_json::to_writer(&mut writer, &note)?;
             writer.finish()?;
             Handle::current().block_on(failpoint::reach(&machine.config.name, "source-sending"))?;
-            trees::send(&outbox, &Archive::Checkpoint, &mut Tree::open(&dump)?, &[])?;
-            if has_new_names(&dump)? {
+            let mut is_renamed = false;
+            for (archive, dump) in dumps {
+                trees::send(&outbox, &archive, &mut Tree::open(&dump)?, &[])?;
+                is_renamed |= has_new_names(&dump)?;
+            }
+            if is_renamed {
                 // Some open files had no name any more, and CRIU has given them one. So the trees have changed.
                 drop(volumes.take());
                 trees.send_frozen()?;
@@ -73,6 +90,18 @@ pub(super) async fn carry(
         memory_bytes: memory_bytes + dumped.image_bytes,
         ..Figures::default()
     })
+}
+
+/// What the target must know of the containers beside the main one.
+fn companions(source: &Source, subject: &Subject) -> Result<BTreeMap<String, CompanionNote>> {
+    let machine = &source.machine;
+    let note = |member: &Member| {
+        (
+            member.name.clone(),
+            CompanionNote { health: recall(machine, member), finished: member.finished(machine) },
+        )
+    };
+    Ok(members(machine, &subject.member.instance)?.iter().skip(1).map(note).collect())
 }
 
 /// The frozen task's connections to and from the outside. They are looked for while the rest is sent.

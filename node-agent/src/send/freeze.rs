@@ -7,7 +7,7 @@
 //! ```
 
 use super::Source;
-use super::memory::Memory;
+use super::memory::{Memory, Scans};
 use super::stream::Stream;
 use super::subject::Subject;
 use super::throttle::Throttle;
@@ -18,10 +18,9 @@ use crate::instance::{Registry, forget_dump};
 use agent_core::Event;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::criu::Refused;
-use container_checkpoint::dirty::Scan;
 use container_checkpoint::dump::Phases;
 use container_checkpoint::preflight::diag::{Handshakes, handshakes};
-use container_checkpoint::{Carried, DumpHooks, Fate, Outcome, dump};
+use container_checkpoint::{Carried, DumpHooks, Fate, Outcome, dump_together};
 use container_network::Incoming;
 use dray_model::ids::InstanceId;
 use std::cell::{Cell, RefCell};
@@ -335,7 +334,9 @@ impl Thread {
 
     /// Gives a container that wasn't frozen its freezer and its packets back.
     fn undo(&self, notes: &Notes) -> Result<()> {
-        self.subject.container.resume()?;
+        // A companion that has ended must not keep the others frozen.
+        let resumed: Vec<_> = self.subject.all().rev().map(|one| one.container.resume().map(drop)).collect();
+        resumed.into_iter().collect::<Result<(), _>>()?;
         let Some(packets) = notes.packets.take().filter(|_| !self.attempt.settle.is_zero()) else {
             return Ok(());
         };
@@ -351,8 +352,9 @@ impl Thread {
         let criu = self.source.machine.criu.as_ref();
         let criu = criu.context("this node has no CRIU that works; run deploy/setup-host.sh")?;
         // From now on a new lease doesn't thaw the container.
-        self.subject.container.hold()?;
-        Ok(dump(criu, &self.subject.spec, hooks)?)
+        self.subject.all().try_for_each(|one| one.container.hold().map(drop))?;
+        let others: Vec<_> = self.subject.companions.iter().map(|one| &one.spec).collect();
+        Ok(dump_together(criu, &self.subject.spec, &others, hooks)?)
     }
 
     /// The second hook: the container has just been frozen. It is cut off from the network, and at the same time the
@@ -374,11 +376,17 @@ impl Thread {
         let busy = !waiting.is_empty() || (self.attempt.strict && waiting.unread > 0);
         notes.busy.set(busy);
         ensure!(!busy, "{waiting}");
+        if let Some(blocker) = self.subject.open_twice()? {
+            return Err(anyhow!("{blocker}"));
+        }
         let node = &self.source.machine.config.name;
         self.runtime.block_on(failpoint::reach(node, "source-dumping"))?;
         self.ensure_wanted()?;
-        let carried: Carried =
-            last.processes.iter().map(|found| (found.pid, found.mappings.clone())).collect();
+        let carried: Carried = last
+            .iter()
+            .flat_map(|scan| &scan.processes)
+            .map(|found| (found.pid, found.mappings.clone()))
+            .collect();
         notes.withholds.set(!carried.is_empty());
         if let Some(Left { trees, memory, most_bytes }) = left.take() {
             self.send_memory(notes, memory, last, most_bytes);
@@ -390,7 +398,7 @@ impl Thread {
     }
 
     /// Has another thread send the rest of the memory.
-    fn send_memory(&self, notes: &Notes, memory: Option<Memory>, last: Scan, most_bytes: Option<u64>) {
+    fn send_memory(&self, notes: &Notes, memory: Option<Memory>, last: Scans, most_bytes: Option<u64>) {
         let (tell, sent) = oneshot::channel();
         let (working, ended) = mpsc::channel::<Infallible>();
         notes.memory.set(Some(sent));
@@ -428,7 +436,7 @@ impl Thread {
             phases,
             frozen_us: notes.frozen_us.get(),
             frozen_at: notes.frozen_at.get()?,
-            image_bytes: size(&self.subject.spec.images),
+            image_bytes: self.subject.all().map(|one| size(&one.spec.images)).sum(),
             memory: notes.memory.take()?,
             sent_before: notes.sent_before.get(),
             trees: notes.trees.take()?,

@@ -2,10 +2,11 @@
 //! of it, and those pages are read and put into the outbox.
 
 use super::books::{Books, Seen, Word};
-use crate::transfer::{CHUNK_BYTES, Item, Outbox, Pages};
+use crate::transfer::{CHUNK_BYTES, Item, Outbox, Pages, container_and_pid, process_number};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::{PageBatch, ReadError, Scan, Tracker, read_pages};
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The most and the fewest bytes that are sent between two looks at the clock.
@@ -15,34 +16,41 @@ const PART_BYTES_MIN: u64 = 256 << 10;
 /// have.
 const RUNS_MAX: usize = 64 << 10;
 
+/// A scan of each container, in the order of the containers' numbers.
+pub(super) type Scans = Vec<Scan>;
+
 /// The memory of one task.
 #[derive(Debug)]
 pub(super) struct Memory {
-    tracker: Tracker,
+    /// By the numbers of the containers.
+    trackers: BTreeMap<u32, Tracker>,
     books: Books,
     outbox: Outbox,
     compared_in: Duration,
 }
 
 impl Memory {
-    pub(super) fn new(tracker: Tracker, outbox: Outbox) -> Memory {
-        Memory { tracker, books: Books::default(), outbox, compared_in: Duration::ZERO }
+    pub(super) fn new(trackers: BTreeMap<u32, Tracker>, outbox: Outbox) -> Memory {
+        Memory { trackers, books: Books::default(), outbox, compared_in: Duration::ZERO }
     }
 
     /// Finds what has changed. Returns how many bytes are to be sent.
     pub(super) fn scan(&mut self) -> Result<u64> {
-        let scan = self.tracker.scan().context("find what changed in its memory")?;
-        self.enter(&scan)
+        let scans: Result<Scans, _> = self.trackers.values_mut().map(Tracker::scan).collect();
+        let scans = scans.context("find what changed in its memory")?;
+        self.enter(&scans)
     }
 
     /// Enters a scan into the books. Returns how many bytes are to be sent.
-    fn enter(&mut self, scan: &Scan) -> Result<u64> {
-        self.compared_in = scan.compared_in;
-        let seen: Vec<_> = scan
-            .processes
-            .iter()
-            .map(|process| Seen {
-                process: process.process,
+    fn enter(&mut self, scans: &[Scan]) -> Result<u64> {
+        self.compared_in = scans.iter().map(|scan| scan.compared_in).sum();
+        let seen: Vec<_> = self
+            .trackers
+            .keys()
+            .zip(scans)
+            .flat_map(|(container, scan)| scan.processes.iter().map(move |process| (*container, process)))
+            .map(|(container, process)| Seen {
+                process: process_number(container, process.process),
                 pid: process.pid,
                 fresh: process.fresh,
                 present: &process.present,
@@ -83,8 +91,8 @@ impl Memory {
 
     fn send_part(&mut self, process: u32, pid: i32, part: &Ranges, frozen: bool) -> Result<()> {
         let mut packing = Packing { outbox: &self.outbox, process, ranges: Ranges::new(), data: Vec::new() };
-        let files = self.tracker.files(pid);
-        let tracker = &mut self.tracker;
+        let tracker = tracker_of(&mut self.trackers, process)?;
+        let files = tracker.files(pid);
         let mut send = |batch: PageBatch<'_>| {
             tracker.sent(pid, batch);
             packing.add(batch)
@@ -99,7 +107,7 @@ impl Memory {
             }
         };
         packing.send()?;
-        self.tracker.sent_nothing(pid, &read.zero);
+        tracker.sent_nothing(pid, &read.zero);
         let lost = read.unread.bytes();
         ensure!(!frozen || lost == 0, "{lost} bytes of process {process} can't be read");
         let tried = read.delivered.union(&read.zero);
@@ -122,14 +130,20 @@ impl Memory {
 
     /// Looks for the last time, now that the task is frozen. If the freeze has come at a bad moment, the next look finds the same
     /// and more.
-    pub(super) fn last_look(&mut self) -> Result<Scan> {
-        self.tracker.look().context("find what changed in its memory")
+    pub(super) fn last_look(&mut self) -> Result<Scans> {
+        self.trackers
+            .values_mut()
+            .map(Tracker::look)
+            .collect::<Result<_, _>>()
+            .context("find what changed in its memory")
     }
 
     /// Sends the rest, while CRIU dumps the task. If `most_bytes` is set and more than that is left, the target fetches it
     /// later.
-    pub(super) fn finish(&mut self, mut last: Scan, most_bytes: Option<u64>) -> Result<()> {
-        self.tracker.compare(&mut last).context("find what changed in its memory")?;
+    pub(super) fn finish(&mut self, mut last: Scans, most_bytes: Option<u64>) -> Result<()> {
+        for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
+            tracker.compare(scan).context("find what changed in its memory")?;
+        }
         let left = self.enter(&last)?;
         match most_bytes {
             Some(most) if left > most => self.leave()?,
@@ -144,7 +158,8 @@ impl Memory {
     /// Tells the target which pages it has to fetch. Pages of files are sent: the task can't run without them.
     fn leave(&mut self) -> Result<()> {
         for (process, pid, pending) in self.books.pending() {
-            self.send_part(process, pid, &pending.intersect(&self.tracker.files(pid)), true)?;
+            let files = tracker_of(&mut self.trackers, process)?.files(pid);
+            self.send_part(process, pid, &pending.intersect(&files), true)?;
         }
         for (process, pages) in self.books.leave() {
             for ranges in parts(&pages, PART_BYTES_MAX) {
@@ -162,6 +177,12 @@ impl Memory {
                 .try_for_each(|ranges| self.outbox.put(Item::Drop { process, ranges })),
         }
     }
+}
+
+fn tracker_of(trackers: &mut BTreeMap<u32, Tracker>, process: u32) -> Result<&mut Tracker> {
+    trackers
+        .get_mut(&container_and_pid(process).0)
+        .with_context(|| format!("process {process} is in no container"))
 }
 
 /// Collects pages of one process until they fill a message.

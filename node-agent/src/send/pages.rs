@@ -5,9 +5,9 @@
 
 use super::Source;
 use crate::failpoint;
-use crate::instance::runtime_id;
+use crate::instance::{Member, active, runtime_id};
 use crate::machine::Machine;
-use crate::transfer::{Pacer, Pages, encode, ranges};
+use crate::transfer::{Pacer, Pages, encode, process_number, ranges};
 use agent_core::compression::Choice;
 use anyhow::{Context as _, anyhow};
 use container_checkpoint::dirty::{PageBatch, processes, read_pages};
@@ -111,8 +111,20 @@ fn assigned(source: &Source, migration: MigrationId) -> Result<MigrationAssignme
 fn frozen(machine: &Machine, assigned: &MigrationAssignment) -> Result<BTreeMap<u32, i32>, NotLent> {
     let task = &assigned.task;
     let id = InstanceId { task: task.task.clone(), epoch: Epoch(task.epoch.0.saturating_sub(1)) };
+    let mut all = BTreeMap::new();
+    for member in active(machine, &id)? {
+        all.extend(
+            frozen_in(machine, &member)?
+                .into_iter()
+                .map(|(inside, pid)| (process_number(member.number, inside), pid)),
+        );
+    }
+    Ok(all)
+}
+
+fn frozen_in(machine: &Machine, id: &Member) -> Result<BTreeMap<u32, i32>, NotLent> {
     let gone = || NotLent::Lost(format!("nothing is left of {id} on {}", machine.config.name));
-    let cgroup = machine.cgroups.instance(&runtime_id(&id));
+    let cgroup = machine.cgroups.instance(&runtime_id(id));
     let freezer = match Freezer::at(cgroup.freezer_dir().context("its cgroup has no freezer")?) {
         Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
         freezer => freezer?,

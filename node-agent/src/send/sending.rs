@@ -20,7 +20,6 @@ use super::trees::Trees;
 use super::{Source, thaw, version};
 use crate::clock::unix_us;
 use crate::failpoint;
-use crate::instance::fresh_dir;
 use crate::transfer::CHUNK_BYTES;
 use agent_core::Event;
 use agent_core::connections::Connections;
@@ -151,7 +150,7 @@ pub(super) async fn find(source: &Source, id: &InstanceId, terms: Terms) -> Resu
         .blocking(move |machine| {
             let subject = Subject::find(machine, &id)?;
             // Before the free room is measured: an earlier dump may have left files there.
-            fresh_dir(&subject.spec.images)?;
+            subject.clear_dumps()?;
             subject.check(machine, terms)?;
             lift_throttle(machine, &id)?;
             Ok(subject)
@@ -198,11 +197,13 @@ impl Sending<'_> {
     async fn copy(&self, throttle: &Throttle) -> Result<(Result<Left>, Copied)> {
         let outbox = &self.stream.outbox;
         let known = self.source.learnt.of(&self.id.task, &self.order.to);
-        let track = |engine| {
-            let tracker = Tracker::new(engine, self.subject.spec.freezer.clone());
+        let tracker = |engine, one: &Subject| {
+            let tracker = Tracker::new(engine, one.spec.freezer.clone());
             let is_understood = self.order.migration.is_some() && self.stream.version >= PAGES_OF_FILES;
             if is_understood { tracker.with_files() } else { tracker }
         };
+        let track =
+            |engine| self.subject.all().map(|one| (one.member.number, tracker(engine, one))).collect();
         let rules =
             rules(self.order.terms).end_before(self.order.deadline_ms, unix_us() / 1000, CHUNK_BYTES as u64);
         let mut precopy = Precopy {
@@ -274,7 +275,7 @@ impl Sending<'_> {
                 return Err(runs(cause));
             }
             tokio::time::sleep(BUSY_PAUSE * 2_u32.pow(tries.min(3))).await;
-            fresh_dir(&self.subject.spec.images).map_err(runs)?;
+            self.subject.clear_dumps().map_err(runs)?;
             (left, tries) = (kept, tries + 1);
         }
     }
@@ -287,7 +288,7 @@ impl Sending<'_> {
             version::check_dump(self.stream.version, &self.order.to, &self.subject.spec.images)?;
             let upper = crate::instance::upper_dir(&self.source.machine, self.id);
             version::check_renamed(self.stream.version, &self.order.to, &upper)?;
-            let figures = carry::carry(self.source, self.id, &self.stream, dumped).await?;
+            let figures = carry::carry(self.source, &self.subject, &self.stream, dumped).await?;
             failpoint::reach(node, "source-sent").await?;
             anyhow::Ok(figures)
         };

@@ -1,15 +1,17 @@
 //! Looks at a container that is to be moved, before anything is done to it.
 
-use crate::instance::{criu_logs, disk_bytes, dump_dir, dump_room, runtime_id};
+use crate::instance::{Member, active, criu_logs, disk_bytes, dump_dir, dump_room, fresh_dir, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::Source;
 use container_checkpoint::manifest::stdio_pipes;
-use container_checkpoint::preflight::{Blocker, Needs, Report, inspect};
-use container_checkpoint::{DumpSpec, Freezer};
+use container_checkpoint::preflight::{Blocker, Needs, Report, inspect, open_twice};
+use container_checkpoint::sockets::sends_to_itself;
+use container_checkpoint::{DumpSpec, Freezer, Shares};
 use container_runtime::{Adopted, Backing, Container, State};
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Engine, Terms};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// About how many bytes CRIU writes for each process beside its memory: for its mappings, its descriptors, and
@@ -22,12 +24,69 @@ pub(crate) struct Subject {
     pub(crate) container: Container,
     pub(crate) state: State,
     pub(crate) spec: DumpSpec,
+    /// What was found out about the container and its companions.
     pub(crate) report: Report,
+    pub(super) member: Member,
+    /// The task's other containers, if this is the main one.
+    pub(super) companions: Vec<Subject>,
 }
 
 impl Subject {
     /// Looks at an instance. Nothing is changed.
     pub(crate) fn find(machine: &Machine, id: &InstanceId) -> Result<Subject> {
+        let members = active(machine, id)?;
+        let mut main = Subject::find_one(machine, &members[0])?;
+        if members.len() == 1 {
+            return Ok(main);
+        }
+        let own = std::mem::take(&mut main.report);
+        main.report.add(&main.member.name, own);
+        for member in &members[1..] {
+            let mut other = Subject::find_one(machine, member).map_err(|error| member.blame(error))?;
+            other.spec.shares = Some(if other.pid_namespace()? == main.pid_namespace()? {
+                Shares::Processes
+            } else {
+                Shares::Network
+            });
+            main.report.add(&member.name, other.report.clone());
+            main.companions.push(other);
+        }
+        let open_twice = main.open_twice()?;
+        main.report.blockers.extend(open_twice);
+        Ok(main)
+    }
+
+    /// This container and its companions.
+    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = &Subject> {
+        [self].into_iter().chain(&self.companions)
+    }
+
+    /// A pipe or a deleted file that two of the containers have open.
+    pub(super) fn open_twice(&self) -> Result<Option<Blocker>> {
+        if self.companions.is_empty() {
+            return Ok(None);
+        }
+        Ok(open_twice(self.all().map(|one| &one.spec.freezer))?)
+    }
+
+    /// Whether data waits in a connection between the frozen containers.
+    pub(super) fn has_busy_loopback(&self) -> Result<bool> {
+        let mut several = self.all().filter(|_| !self.companions.is_empty());
+        several.try_fold(false, |busy, one| Ok(busy || sends_to_itself(&one.spec.freezer)?))
+    }
+
+    /// Makes empty directories for the dumps.
+    pub(super) fn clear_dumps(&self) -> Result<()> {
+        self.all().try_for_each(|one| fresh_dir(&one.spec.images))
+    }
+
+    fn pid_namespace(&self) -> Result<u64> {
+        Ok(std::fs::metadata(format!("/proc/{}/ns/pid", self.spec.init))
+            .context("look at a pid namespace")?
+            .ino())
+    }
+
+    fn find_one(machine: &Machine, id: &Member) -> Result<Subject> {
         let name = runtime_id(id);
         let Adopted::Live(container, state) = machine.runtime.adopt(&name)? else {
             return Err(anyhow!("the container isn't running"));
@@ -43,16 +102,17 @@ impl Subject {
             mounts: state.externals.iter().map(|external| external.path.clone()).collect(),
             stdio: stdio_pipes(init)?,
             log_level,
+            shares: None,
         };
         let report = inspect(init, &spec.freezer, &spec.mounts)?;
-        Ok(Subject { container, state: *state, spec, report })
+        Ok(Subject { container, state: *state, spec, report, member: id.clone(), companions: Vec::new() })
     }
 
     /// What a target must have for the container.
     pub(crate) fn needs(&self, machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Needs> {
         let disk_bytes = disk_bytes(machine, id)?;
         let needs = Needs::of(&self.report, &self.spec.mounts, disk_bytes, &machine.about.capabilities.criu);
-        let memory_bytes = needs.memory_bytes.saturating_add(self.tmpfs_bytes());
+        let memory_bytes = self.all().map(Subject::tmpfs_bytes).fold(needs.memory_bytes, u64::saturating_add);
         Ok(Needs { memory_bytes, checkpoint_bytes: checkpoint_bytes(&self.report, terms.engine), ..needs })
     }
 

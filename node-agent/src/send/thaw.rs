@@ -3,13 +3,14 @@
 use super::frozen;
 use super::{Source, lift_throttle};
 use crate::failpoint;
-use crate::instance::{forget_dump, live, runtime_id};
+use crate::instance::{Member, active, forget_dump, live, runtime_id};
 use crate::machine::Machine;
 use agent_core::Event;
 use anyhow::{Context as _, Result};
 use container_checkpoint::traced::wait_untraced;
 use container_checkpoint::{Fate, Freezer, sockets};
 use container_network::Incoming;
+use container_runtime::Adopted;
 use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -62,7 +63,7 @@ pub(crate) async fn let_go(
     source.machine.blocking(move |machine| heal(machine, &instance)).await?;
     network.lower_shield(&name, ip).await?;
     let instance = id.clone();
-    source.machine.blocking(move |machine| Ok(live(machine, &instance)?.0.resume()?)).await?;
+    source.machine.blocking(move |machine| resume(machine, &instance)).await?;
     // The container runs now. Whatever fails from here on is no reason to end it.
     if let Some(packets) = packets
         && let Err(error) = network.release_to_instance(packets, &name).await
@@ -73,9 +74,25 @@ pub(crate) async fn let_go(
     Ok(())
 }
 
+/// The main container is thawed last: as long as it is frozen, the next agent thaws all of them.
+fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in active(machine, id)?.iter().skip(1) {
+        if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
+            container.resume()?;
+        }
+    }
+    live(machine, id)?.0.resume()?;
+    Ok(())
+}
+
 /// Makes a frozen container ready to run: nobody traces it, its connections work, and it has all of its processor
 /// time.
 fn heal(machine: &Machine, id: &InstanceId) -> Result<()> {
+    active(machine, id)?.iter().try_for_each(|member| heal_one(machine, member))?;
+    lift_throttle(machine, id)
+}
+
+fn heal_one(machine: &Machine, id: &Member) -> Result<()> {
     let cgroup = machine.cgroups.instance(&runtime_id(id));
     let dir = cgroup.freezer_dir().context("the container's cgroup has no freezer")?;
     let freezer = Freezer::at(dir)?;
@@ -84,5 +101,5 @@ fn heal(machine: &Machine, id: &InstanceId) -> Result<()> {
     freezer.freeze(FREEZE_TIMEOUT)?;
     // A CRIU that was killed has left the sockets in repair mode.
     sockets::leave_repair(&freezer)?;
-    lift_throttle(machine, id)
+    Ok(())
 }

@@ -3,7 +3,7 @@
 //! Before the task's CPU quota is lowered, the old one is written to a file in the instance's directory. Whoever
 //! finds that file puts the quota back: the end of the copying, a migration that has failed, or the next agent.
 
-use crate::instance::runtime_id;
+use crate::instance::{ContainerName, Member, active, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::{Cgroup, CpuQuota, replace_file};
@@ -17,7 +17,31 @@ const SAMPLE: Duration = Duration::from_millis(20);
 
 /// Slows one task down, and ends that.
 #[derive(Debug, Clone)]
-pub(super) struct Throttle {
+pub(super) struct Throttle(Vec<Quota>);
+
+impl Throttle {
+    pub(super) fn new(machine: &Machine, id: &InstanceId) -> Result<Throttle> {
+        active(machine, id)?
+            .iter()
+            .map(|member| Quota::new(machine, member))
+            .collect::<Result<_>>()
+            .map(Throttle)
+    }
+
+    /// Gives each container so many thousandths of the CPU time that it has used before.
+    pub(super) fn apply(&mut self, permille: u32) -> Result<()> {
+        self.0.iter_mut().try_for_each(|quota| quota.apply(permille))
+    }
+
+    /// Puts the old quotas back, if they were lowered.
+    pub(super) fn lift(&self) -> Result<()> {
+        self.0.iter().rev().try_for_each(|quota| lift(&quota.file, &quota.cgroup))
+    }
+}
+
+/// The CPU quota of one container.
+#[derive(Debug, Clone)]
+struct Quota {
     file: PathBuf,
     cgroup: Cgroup,
     /// When the measuring began, and the CPU time that the task had used by then, in µs.
@@ -26,15 +50,14 @@ pub(super) struct Throttle {
     used_millis: Option<u64>,
 }
 
-impl Throttle {
-    pub(super) fn new(machine: &Machine, id: &InstanceId) -> Result<Throttle> {
+impl Quota {
+    fn new(machine: &Machine, id: &Member) -> Result<Quota> {
         let cgroup = machine.cgroups.instance(&runtime_id(id));
         let since = (Instant::now(), cgroup.usage()?.cpu_us);
-        Ok(Throttle { file: file(machine, id), cgroup, since, used_millis: None })
+        Ok(Quota { file: file(machine, id), cgroup, since, used_millis: None })
     }
 
-    /// Gives the task so many thousandths of the CPU time that it has used before.
-    pub(super) fn apply(&mut self, permille: u32) -> Result<()> {
+    fn apply(&mut self, permille: u32) -> Result<()> {
         let used_millis = match self.used_millis {
             Some(used) => used,
             None => {
@@ -53,16 +76,14 @@ impl Throttle {
         let elapsed_us = u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX);
         Ok(used_us * 1000 / elapsed_us.max(1))
     }
-
-    /// Puts the old quota back, if it was lowered.
-    pub(super) fn lift(&self) -> Result<()> {
-        lift(&self.file, &self.cgroup)
-    }
 }
 
 /// Puts the old quota of an instance back, if an earlier agent or a failed migration has lowered it. May be repeated.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
-    lift(&file(machine, id), &machine.cgroups.instance(&runtime_id(id)))
+    active(machine, id)?
+        .iter()
+        .rev()
+        .try_for_each(|id| lift(&file(machine, id), &machine.cgroups.instance(&runtime_id(id))))
 }
 
 /// Whether an instance is slowed down now. Then its old quota is put back later.
@@ -70,7 +91,7 @@ pub(crate) fn is_throttled(machine: &Machine, id: &InstanceId) -> bool {
     file(machine, id).exists()
 }
 
-fn file(machine: &Machine, id: &InstanceId) -> PathBuf {
+fn file(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("throttle.json")
 }
 

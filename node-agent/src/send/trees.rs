@@ -25,10 +25,10 @@ const DUMP_PATIENCE: Duration = Duration::from_secs(1);
 /// logs.
 #[derive(Debug)]
 pub(super) struct Trees {
-    container: Container,
+    containers: Vec<Container>,
     trees: Vec<(Archive, Source)>,
     volumes: Volumes,
-    freezer: Freezer,
+    freezers: Vec<Freezer>,
     outbox: Outbox,
     /// How much had been read by the last look.
     read: Reading,
@@ -42,19 +42,21 @@ impl Trees {
         subject: &Subject,
         outbox: &Outbox,
     ) -> Result<Trees> {
-        let on_disk = on_disk(machine, id)?.into_iter().chain(log_trees(machine, id));
+        let on_disk = on_disk(machine, id)?.into_iter().chain(log_trees(machine, id)?);
         let mut trees: Vec<_> =
             on_disk.map(|(archive, dir)| Ok((archive, Source::open(&dir)?))).collect::<Result<_>>()?;
-        for external in subject.state.externals.iter().filter(|e| e.backing == Backing::Tmpfs) {
-            let root = format!("/proc/{}/root", subject.spec.init);
-            let tmpfs = Source::open_tmpfs(Path::new(&root), &external.path)?;
-            trees.push((Archive::Tmpfs(external.path.clone()), tmpfs));
+        for subject in subject.all() {
+            for external in subject.state.externals.iter().filter(|e| e.backing == Backing::Tmpfs) {
+                let root = format!("/proc/{}/root", subject.spec.init);
+                let tmpfs = Source::open_tmpfs(Path::new(&root), &external.path)?;
+                trees.push((Archive::Tmpfs(external.path.clone()).of(subject.member.companion()), tmpfs));
+            }
         }
         Ok(Trees {
-            container: subject.container.clone(),
+            containers: subject.all().map(|one| one.container.clone()).collect(),
             trees,
             volumes: Volumes::open(machine, id)?,
-            freezer: subject.spec.freezer.clone(),
+            freezers: subject.all().map(|one| one.spec.freezer.clone()).collect(),
             outbox: outbox.clone(),
             read: Reading::default(),
         })
@@ -93,7 +95,7 @@ impl Trees {
     }
 
     fn send_some(&mut self, which: &dyn Fn(&Archive) -> bool, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        let tasks = self.freezer.pids()?;
+        let tasks = self.pids()?;
         for (archive, tree) in self.trees.iter_mut().filter(|(archive, _)| which(archive)) {
             if !goes_on() {
                 return Ok(());
@@ -104,6 +106,11 @@ impl Trees {
             writer.finish()?;
         }
         Ok(())
+    }
+
+    /// The processes of all containers.
+    fn pids(&self) -> Result<Vec<i32>> {
+        Ok(self.freezers.iter().map(Freezer::pids).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// How many bytes have been handed to the connections so far, of any kind.
@@ -118,10 +125,12 @@ impl Trees {
         // So that little is left when the volumes are frozen.
         self.volumes.pending()?;
         self.volumes.send_while(&self.outbox, &|| true)?;
-        if let Err(error) = self.container.put_output_aside() {
-            // The disk may be full. Then the log loses lines without a move, too.
-            let (instance, error) = (self.container.instance(), anyhow::Error::from(error));
-            tracing::warn!(%instance, "complete the log: {error:#}");
+        for container in &self.containers {
+            if let Err(error) = container.put_output_aside() {
+                // The disk may be full. Then the log loses lines without a move, too.
+                let (instance, error) = (container.instance(), anyhow::Error::from(error));
+                tracing::warn!(%instance, "complete the log: {error:#}");
+            }
         }
         self.send_frozen()?;
         let volumes = self.finish_volumes()?;
@@ -134,7 +143,7 @@ impl Trees {
 
     /// Sends what has changed before the freeze, and what CRIU has changed since.
     pub(super) fn send_frozen(&mut self) -> Result<()> {
-        let tasks = self.freezer.pids()?;
+        let tasks = self.pids()?;
         self.trees.iter_mut().try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
     }
 }

@@ -34,7 +34,7 @@ pub(super) async fn exec(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must say what to run"));
     };
-    let container = running(&agent, &start.task).await?;
+    let container = running(&agent, &start.task, &start.container).await?;
     let order = order(&start);
     let begun = agent.machine.blocking(move |machine| Ok(container.exec(&machine.runtime, &order))).await;
     let mut exec = begun.map_err(|error| super::failed(&error))?.map_err(refused)?;
@@ -46,11 +46,11 @@ pub(super) async fn exec(
 }
 
 /// Finds the container of a task that runs on this node.
-async fn running(agent: &Agent, task: &str) -> Result<Container, Status> {
+async fn running(agent: &Agent, task: &str, container: &str) -> Result<Container, Status> {
     let task: TaskId = task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
     let epoch = agent.node.assignment().tasks.get(&task).map(|assigned| assigned.epoch);
     let epoch = epoch.ok_or_else(|| Status::not_found(format!("{task} isn't on this node")))?;
-    let id = runtime_id(&InstanceId { task: task.clone(), epoch });
+    let id = runtime_id(&super::member(agent, &InstanceId { task: task.clone(), epoch }, container)?);
     let adopted = agent.machine.blocking(move |machine| Ok(machine.runtime.adopt(&id)?)).await;
     match adopted.map_err(|error| super::failed(&error))? {
         Adopted::Live(container, _) => Ok(container),

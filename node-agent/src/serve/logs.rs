@@ -2,9 +2,9 @@
 
 use super::{Agent, Answers};
 use crate::clock::unix_ms;
-use crate::instance::{log_dir, previous_log_dir, runtime_id};
+use crate::instance::{Member, cause, log_dir, previous_log_dir, runtime_id};
 use crate::life::model_exit;
-use crate::probe::recall;
+use crate::probe::standing;
 use agent_core::backoff::is_restarted;
 use anyhow::{Context as _, Result};
 use container_runtime::log_files;
@@ -55,15 +55,19 @@ impl From<Record> for LogLine {
 pub(super) async fn logs(agent: Agent, request: LogsRequest) -> Result<Answers<LogsResponse>, Status> {
     let task: TaskId = request.task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
     let id = instance(&agent, &task)?;
-    let dir =
-        if request.previous { previous_log_dir(&agent.machine, &id) } else { log_dir(&agent.machine, &id) };
+    let member = super::member(&agent, &id, &request.container)?;
+    let dir = if request.previous {
+        previous_log_dir(&agent.machine, &member)
+    } else {
+        log_dir(&agent.machine, &member)
+    };
     if request.previous && !dir.is_dir() {
         return Err(Status::not_found(format!("{task} has no earlier run on this node")));
     }
     let (answers, stream) = mpsc::channel(8);
     tokio::task::spawn_blocking(move || {
         let mut out = Out { answers, batch: Vec::new(), read: None };
-        if let Err(error) = send(&dir, &request, &mut out, &|| may_write(&agent, &id)) {
+        if let Err(error) = send(&dir, &request, &mut out, &|| may_write(&agent, &member)) {
             // If the reader is gone, it needs no error.
             let _ = out.answers.blocking_send(Err(super::failed(&error)));
         }
@@ -85,15 +89,22 @@ fn instance(agent: &Agent, task: &TaskId) -> Result<InstanceId, Status> {
 
 /// Whether an instance may still write to its log here. It can't once it has moved away, or has ended and isn't
 /// started again.
-fn may_write(agent: &Agent, id: &InstanceId) -> bool {
+fn may_write(agent: &Agent, member: &Member) -> bool {
+    let id = &member.instance;
     let restart = {
         let assignment = agent.node.assignment();
         let task = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch);
         task.map(|task| task.template.restart.clone())
     };
-    let state = agent.machine.runtime.last_state(&runtime_id(id)).ok().flatten();
-    let exit = state.and_then(|state| state.exit).map(|exit| model_exit(&exit));
-    let ill = recall(&agent.machine, id).is_some_and(|known| known.standing.is_ill());
+    let state = agent.machine.runtime.last_state(&runtime_id(member)).ok().flatten();
+    let runs = state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
+    let own = state
+        .and_then(|state| state.exit)
+        .map(|exit| model_exit(&exit))
+        .or_else(|| member.finished(&agent.machine));
+    // After a failed init container the others never begin.
+    let exit = cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
+    let ill = standing(&agent.machine, id).is_ill();
     restart.is_some_and(|restart| exit.is_none_or(|exit| is_restarted(&restart, &exit, ill)))
 }
 

@@ -13,6 +13,7 @@ use crate::checkpoint::Checkpoints;
 use crate::contact::Contact;
 use crate::handle::NodeHandle;
 use crate::images::Images;
+use crate::instance::Member;
 use crate::life;
 use crate::machine::Machine;
 use crate::probe::Turns;
@@ -21,6 +22,7 @@ use crate::send::{self, Source};
 use crate::volumes::{self, Volumes};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
+use dray_model::ids::InstanceId;
 use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::peer_server::{Peer, PeerServer};
 use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
@@ -267,4 +269,13 @@ impl Peer for Agent {
         node(&request)?;
         Ok(Response::new(ContactResponse { age_ms: self.contact.age_ms() }))
     }
+}
+
+/// The container of an instance that a user names. An empty name means the main container.
+fn member(agent: &Agent, id: &InstanceId, name: &str) -> Result<Member, Status> {
+    if name.is_empty() {
+        return Ok(Member::main(id));
+    }
+    let found = agent.node.task(id).and_then(|task| Member::named(id, &task, name));
+    found.map(|(member, _)| member).map_err(|error| Status::not_found(format!("{error:#}")))
 }

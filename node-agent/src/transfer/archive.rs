@@ -10,7 +10,9 @@ use agent_core::health::Record;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use container_network::Flow;
+use dray_model::task::Exit;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{Error, Read, Write};
 use std::path::PathBuf;
@@ -27,6 +29,21 @@ pub(crate) struct Note {
     /// Its connections to and from the outside, and on which nodes they hang. An older agent sends none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) flows: Vec<Flow>,
+    /// The containers beside the main one, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) companions: BTreeMap<String, CompanionNote>,
+    /// Whether data waits in a connection between the task's containers.
+    #[serde(default, skip_serializing_if = "dray_model::is_default")]
+    pub(crate) busy_loopback: bool,
+}
+
+/// What the target must know of a container beside the main one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct CompanionNote {
+    /// What the container's probes have said.
+    pub(crate) health: Option<Record>,
+    /// How the container has ended, if the task runs on without it. Then only its logs are sent.
+    pub(crate) finished: Option<Exit>,
 }
 
 /// The name of the archive with the [`Note`]. Once the task is frozen it comes first, before all other archives.
@@ -54,12 +71,27 @@ pub(crate) enum Archive {
     Volume(String),
     /// The blocks of the task's volume with this name, if that is a file system of its own.
     Blocks(String),
+    /// A part of the companion with this name. All other archives belong to the main container, or to the whole task.
+    Of(String, Box<Archive>),
 }
 
 impl Archive {
+    /// This part of a companion, or of the main container if none is named.
+    pub(crate) fn of(self, companion: Option<&str>) -> Archive {
+        match companion {
+            Some(name) => Archive::Of(name.into(), Box::new(self)),
+            None => self,
+        }
+    }
+
+    /// The reverse of [`Archive::of`].
+    pub(crate) fn split(&self) -> (Option<&str>, &Archive) {
+        if let Archive::Of(name, part) = self { (Some(name), part) } else { (None, self) }
+    }
+
     /// Whether the archive has a log. Logs are written by the shim, not by the container.
     pub(crate) fn is_log(&self) -> bool {
-        matches!(self, Archive::Log | Archive::PreviousLog)
+        matches!(self.split().1, Archive::Log | Archive::PreviousLog)
     }
 
     /// Which of a container's processes may write to these files while they are read.
@@ -78,6 +110,7 @@ impl fmt::Display for Archive {
             Archive::PreviousLog => f.write_str("previous log"),
             Archive::Tmpfs(path) => write!(f, "tmpfs:{}", path.display()),
             Archive::Volume(name) => write!(f, "volume:{name}"),
+            Archive::Of(name, part) => write!(f, "container:{name}:{part}"),
             Archive::Blocks(name) => write!(f, "blocks:{name}"),
         }
     }
@@ -90,6 +123,12 @@ impl std::str::FromStr for Archive {
             Some(("tmpfs", path)) => Ok(Archive::Tmpfs(path.into())),
             Some(("volume", name)) => Ok(Archive::Volume(name.into())),
             Some(("blocks", name)) => Ok(Archive::Blocks(name.into())),
+            Some(("container", rest)) => match rest.split_once(':') {
+                Some((companion, part)) if !part.starts_with("container:") => {
+                    Ok(part.parse::<Archive>()?.of(Some(companion)))
+                }
+                Some(_) | None => bail!("the source sends {name:?}, which is no part of a container"),
+            },
             None if name == NOTE => Ok(Archive::Note),
             None if name == CHECKPOINT => Ok(Archive::Checkpoint),
             None if name == "files" => Ok(Archive::Files),

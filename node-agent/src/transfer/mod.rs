@@ -17,7 +17,7 @@ mod coding;
 mod outbox;
 mod progress;
 
-pub(crate) use archive::{Archive, ArchiveWriter, NOTE, Note, Part, Reader};
+pub(crate) use archive::{Archive, ArchiveWriter, CompanionNote, NOTE, Note, Part, Reader};
 pub(crate) use coding::{Pages, decode, encode, ranges, runs};
 pub(crate) use outbox::{Item, Outbox, Pacer, payload};
 pub(crate) use progress::{Transfers, Watched};
@@ -32,3 +32,17 @@ pub(crate) const MESSAGES: usize = 4;
 pub(crate) const STORE_ITEMS: usize = 8;
 /// How many chunks may wait for the thread that writes their archive.
 pub(crate) const ARCHIVE_ITEMS: usize = 8;
+
+/// How many bits of a process's number in a message are its pid in its container. The kernel's pids have at most 22 bits.
+const PID_BITS: u32 = 24;
+
+/// The number by which messages name a process: the number of its container, and its pid there. For the main container that is
+/// just the pid.
+pub(crate) fn process_number(container: u32, pid: u32) -> u32 {
+    container << PID_BITS | pid
+}
+
+/// The reverse of [`process_number`].
+pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
+    (process >> PID_BITS, process & ((1 << PID_BITS) - 1))
+}

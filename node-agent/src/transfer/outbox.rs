@@ -1,6 +1,6 @@
 //! The source's outbox: everything that goes to the target is put in here, and goes in that order.
 
-use super::archive::CHECKPOINT;
+use super::archive::Archive;
 use super::coding::{self, Pages};
 use super::{ArchiveWriter, MESSAGES, QUEUE_ITEMS};
 use agent_core::compression::Choice;
@@ -383,7 +383,9 @@ fn content(message: &MigrateRequest) -> Option<(Kind, u64)> {
     match message.message.as_ref()? {
         Message::Pages(pages) => Some((Kind::Memory, pages.data.len() as u64)),
         Message::Chunk(chunk) => {
-            let kind = if chunk.archive == CHECKPOINT { Kind::Checkpoint } else { Kind::Files };
+            let is_checkpoint =
+                chunk.archive.parse().is_ok_and(|archive: Archive| *archive.split().1 == Archive::Checkpoint);
+            let kind = if is_checkpoint { Kind::Checkpoint } else { Kind::Files };
             Some((kind, chunk.data.len() as u64))
         }
         Message::Start(_)

@@ -4,6 +4,7 @@
 use crate::checkpoint::{CheckpointFigures, CheckpointFile, Subject};
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use crate::migration::{Figures, Freeze, MigrationPhase, Milestone, Side, Terms};
+use crate::several::ContainerStatus;
 use crate::spec::{NetworkPolicy, NodeLossPolicy, Template};
 use crate::task::{Desired, Exit, TaskPhase};
 use crate::volume::VolumeDir;
@@ -52,6 +53,9 @@ pub struct TaskAssignment {
     pub desired: Desired,
     /// The image, if the cluster knows it.
     pub image: Option<ImageAssignment>,
+    /// The images of the containers beside the main one, by the containers' names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub companion_images: BTreeMap<String, ImageAssignment>,
     /// Whether it may be restarted elsewhere: then it runs under a lease.
     pub on_node_loss: NodeLossPolicy,
     /// Restarts counted before, so that back-off survives a move.
@@ -321,6 +325,9 @@ pub struct TaskReport {
     /// Whether it runs and can't serve. Not written if it can, as before anybody asked it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unready: bool,
+    /// Each container, if the task has several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<ContainerStatus>,
 }
 
 /// What one side says of its part in a migration.

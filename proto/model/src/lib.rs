@@ -23,6 +23,7 @@ pub mod resources;
 pub mod sandbox;
 pub mod schedule;
 pub mod secret;
+pub mod several;
 pub mod spec;
 pub mod task;
 pub mod update;

@@ -176,7 +176,7 @@ impl WorkloadKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Template {
-    /// Exactly one for now.
+    /// The containers of each task. See [`crate::several`] for what several of them share.
     pub containers: Vec<Container>,
     /// When a container that ended is started again.
     #[serde(default)]
@@ -231,9 +231,9 @@ impl Template {
         template
     }
 
-    /// The one container. Validation made sure that there is one.
+    /// The main container: the first one that is no init container. Validation made sure that there is one.
     pub fn container(&self) -> &Container {
-        &self.containers[0]
+        self.containers.iter().find(|container| !container.init).unwrap_or(&self.containers[0])
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::address::Mac;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
+use crate::several::ContainerStatus;
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
 
@@ -66,6 +67,9 @@ pub struct Observed {
     /// Whether it runs and can't serve: then `message` says why. Nobody says so before [`crate::health`] was known.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unready: bool,
+    /// Each container, if the task has several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<ContainerStatus>,
     /// When it last became ready, stopped to be, was started again or got another revision, by the schedulers' clock in Unix
     /// milliseconds. Zero: before anybody noted that.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -82,6 +86,7 @@ impl Observed {
             restarts: 0,
             last_exit: None,
             unready: false,
+            containers: Vec::new(),
             turned_ms: 0,
         }
     }

@@ -3,6 +3,7 @@
 use crate::duration;
 use crate::ids::TaskId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How many revisions of a workload are remembered.
@@ -94,6 +95,9 @@ pub struct Revision {
     pub origin: Origin,
     /// Its image, as the user wrote it.
     pub image: String,
+    /// The images of the containers beside the main one, as the user wrote them, by the containers' names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub companion_images: BTreeMap<String, String>,
     /// Why it was given up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,

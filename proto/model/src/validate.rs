@@ -5,6 +5,7 @@ mod health;
 mod kinds;
 mod sandbox;
 mod secrets;
+mod several;
 
 pub use kinds::schedule_violations;
 pub use secrets::{SECRET_BYTES_MAX, secret_violations};
@@ -157,12 +158,7 @@ fn check_policy(found: &mut Findings, prefix: &str, policy: &MigrationPolicy) {
 }
 
 fn check_template(found: &mut Findings, template: &Template) {
-    let count = template.containers.len();
-    found.check(
-        count == 1,
-        "spec.template.containers",
-        format!("{count} containers; exactly one is supported for now"),
-    );
+    several::check_containers(found, template);
     let (none, hour) = (Duration::ZERO, Duration::from_secs(3600));
     let some = Duration::from_millis(10);
     check_duration(found, "spec.template.stopGrace", template.stop_grace, none, hour);

@@ -10,6 +10,7 @@ use dray_model::assignment::{
     MigrationAssignment, PeerNode, TaskAssignment, TaskReport, VolumeAssignment, VolumeDuty,
 };
 use dray_model::ids::{Epoch, NodeName};
+use dray_model::several::{CONTAINERS_MAX, ContainerStatus};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -27,6 +28,11 @@ impl From<TaskAssignment> for wire::TaskAssignment {
             ip: t.ip.to_string(),
             desired: wire::Desired::from(t.desired).into(),
             image: t.image.map(Into::into),
+            companion_images: t
+                .companion_images
+                .into_iter()
+                .map(|(name, image)| (name, image.into()))
+                .collect(),
             on_node_loss: wire::NodeLossPolicy::from(t.on_node_loss).into(),
             restarts: t.restarts,
             restore: t.restore.map(String::from).unwrap_or_default(),
@@ -41,9 +47,10 @@ impl TryFrom<wire::TaskAssignment> for TaskAssignment {
     type Error = Invalid;
     fn try_from(t: wire::TaskAssignment) -> Result<Self, Invalid> {
         let template = template_from_wire(required(t.template, "template")?)?;
-        if template.containers.len() != 1 {
-            return Err(Invalid::field("template.containers", "must be exactly one"));
+        if template.containers.is_empty() {
+            return Err(Invalid::field("template.containers", "is empty"));
         }
+        let images = t.companion_images.into_iter().map(|(name, image)| Ok((name, image.try_into()?)));
         Ok(TaskAssignment {
             task: parsed(&t.task, "task")?,
             epoch: Epoch(t.epoch),
@@ -52,6 +59,7 @@ impl TryFrom<wire::TaskAssignment> for TaskAssignment {
             ip: parsed(&t.ip, "ip")?,
             desired: enumerated::<wire::Desired, _>(t.desired, "desired")?,
             image: t.image.map(TryInto::try_into).transpose()?,
+            companion_images: images.collect::<Result<_, Invalid>>()?,
             on_node_loss: enumerated::<wire::NodeLossPolicy, _>(t.on_node_loss, "on_node_loss")?,
             restarts: t.restarts,
             restore: optional(&t.restore, "restore")?,
@@ -289,6 +297,7 @@ impl From<TaskReport> for wire::TaskReport {
             last_exit: r.last_exit.map(Into::into),
             since_ms: r.since_ms,
             unready: r.unready,
+            containers: r.containers.into_iter().map(Into::into).collect(),
         }
     }
 }
@@ -305,6 +314,34 @@ impl TryFrom<wire::TaskReport> for TaskReport {
             last_exit: r.last_exit.map(Into::into),
             since_ms: r.since_ms,
             unready: r.unready,
+            containers: each(r.containers.into_iter().take(CONTAINERS_MAX).collect())?,
+        })
+    }
+}
+
+impl From<ContainerStatus> for wire::ContainerStatus {
+    fn from(c: ContainerStatus) -> Self {
+        wire::ContainerStatus {
+            name: c.name,
+            running: c.running,
+            ready: c.ready,
+            last_exit: c.last_exit.map(Into::into),
+            ..Self::default()
+        }
+    }
+}
+
+impl TryFrom<wire::ContainerStatus> for ContainerStatus {
+    type Error = Invalid;
+    fn try_from(c: wire::ContainerStatus) -> Result<Self, Invalid> {
+        if !dray_model::ids::is_label(&c.name) {
+            return Err(Invalid::field("containers", "has a name that no container can have"));
+        }
+        Ok(ContainerStatus {
+            name: c.name,
+            running: c.running,
+            ready: c.ready,
+            last_exit: c.last_exit.map(Into::into),
         })
     }
 }

@@ -73,6 +73,7 @@ impl From<Task> for wire::Task {
             restore: task.restore.map(String::from).unwrap_or_default(),
             suspended: task.suspended.map(String::from).unwrap_or_default(),
             unready: task.observed.unready,
+            containers: task.observed.containers.into_iter().map(Into::into).collect(),
         }
     }
 }

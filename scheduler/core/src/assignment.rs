@@ -23,7 +23,7 @@ use dray_model::assignment::{
 use dray_model::ids::{Epoch, MigrationId, NodeName};
 use dray_model::image::Image;
 use dray_model::migration::{Freeze, Side};
-use dray_model::spec::{NodeLossPolicy, VolumeMount};
+use dray_model::spec::{Container, NodeLossPolicy, VolumeMount};
 use dray_model::{Desired, Liveness, Migration, MigrationPhase, Node, Task, TaskPhase, Volume, VolumeDir};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -89,6 +89,9 @@ fn task_assignment(
 ) -> Option<TaskAssignment> {
     let template = state.template(&task.id.workload, task.revision)?;
     let image = state.image(&template.container().image);
+    let image_of = |other: &Container| {
+        Some((other.name.clone(), image_assignment(state, node, state.image(&other.image)?)))
+    };
     Some(TaskAssignment {
         task: task.id.clone(),
         epoch,
@@ -97,6 +100,7 @@ fn task_assignment(
         ip: task.ip,
         desired: task.desired,
         image: image.map(|image| image_assignment(state, node, image)),
+        companion_images: template.companions().filter_map(image_of).collect(),
         on_node_loss,
         restarts: task.observed.restarts,
         restore: task.restore.clone(),
@@ -133,7 +137,7 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeDuty> {
 
 fn copy_every_ms(state: &State, volume: &Volume) -> u64 {
     let workload = state.workload(&volume.id.task.workload);
-    let mut wanted = workload.into_iter().flat_map(|workload| &workload.spec.template.container().volumes);
+    let mut wanted = workload.into_iter().flat_map(|workload| workload.spec.template.volumes());
     let every = wanted.find(|wanted| wanted.name == volume.id.name).map(|wanted| wanted.copy_every);
     u64::try_from(every.unwrap_or_else(VolumeMount::default_copy_every).as_millis()).unwrap_or(u64::MAX)
 }
@@ -254,7 +258,7 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
     let incoming = state.migrations().values().filter(|m| m.is_undecided() && m.target == *node);
     let incoming = incoming.filter_map(|m| state.task(&m.task)).map(|task| (task, task.revision));
     let templates = run.chain(incoming).filter_map(|(task, r)| state.template(&task.id.workload, r));
-    let used = templates.filter_map(|template| state.image(&template.container().image));
+    let used = templates.flat_map(|template| template.images()).filter_map(|image| state.image(image));
     let former = state.former_images();
     let is_needed = |image: &&Image| !image.is_former() || former.contains(image.reference.as_str());
     let (needed, surplus): (Vec<&Image>, Vec<&Image>) = state.images().values().partition(is_needed);

@@ -223,8 +223,7 @@ pub(crate) fn after_boot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkp
     let has_ended = matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
     // A restore that was cut short is begun again by the node itself.
     let was_cut_off = task.desired == Desired::Run && !has_ended && task.restore.is_none();
-    let goes_back =
-        workload.spec.node_loss() == NodeLossPolicy::Restore && template.container().volumes.is_empty();
+    let goes_back = workload.spec.node_loss() == NodeLossPolicy::Restore && !template.has_volumes();
     if !was_cut_off || !goes_back || state.is_fenced(task) {
         return None;
     }

@@ -73,7 +73,12 @@ impl Needs {
             away_from: None,
             leftovers: Vec::new(),
             home: None,
-            host_paths: template.container().host_paths.iter().map(|host| host.path.clone()).collect(),
+            host_paths: template
+                .containers
+                .iter()
+                .flat_map(|container| &container.host_paths)
+                .map(|host| host.path.clone())
+                .collect(),
             packet_filter: false,
         }
     }
@@ -118,7 +123,7 @@ impl Needs {
 
 /// How many bytes the volumes of a template need beyond what is there of each.
 fn wanted_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
-    let volumes = template.containers.iter().flat_map(|container| &container.volumes);
+    let volumes = template.volumes();
     volumes.map(|volume| volume.size.0.saturating_sub(there(&volume.name))).fold(0, u64::saturating_add)
 }
 

@@ -10,7 +10,7 @@ use super::watch::Watched;
 use super::workloads::labels_of;
 use crate::clock::now_ms;
 use dray_model::ids::{TaskId, WorkloadName};
-use dray_model::spec::Labels;
+use dray_model::spec::{Container, Labels};
 use dray_model::{Task, Workload};
 use dray_proto::v1 as wire;
 use futures::{StreamExt, stream};
@@ -191,8 +191,24 @@ pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reaso
         image: image.unwrap_or_default(),
         message: reasons.of(task),
         seated: state.is_seated(task),
+        containers: render_containers(state, task),
         ..task.clone().into()
     }
+}
+
+/// The containers of a task that has several, in the order of the template.
+fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
+    let template = state.template(&task.id.workload, task.revision).filter(|t| t.containers.len() > 1);
+    let render = |container: &Container| {
+        let said = task.observed.containers.iter().find(|said| said.name == container.name);
+        wire::ContainerStatus {
+            name: container.name.clone(),
+            image: container.image.clone(),
+            init: container.init,
+            ..said.cloned().map(Into::into).unwrap_or_default()
+        }
+    };
+    template.into_iter().flat_map(|template| &template.containers).map(render).collect()
 }
 
 #[cfg(test)]

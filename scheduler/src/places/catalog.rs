@@ -117,7 +117,7 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     Some(Service {
         address: workload.service_ip,
         tasks: state.tasks_of(name).map(member).collect(),
-        ports: workload.spec.template.container().ports.clone(),
+        ports: workload.spec.template.ports().cloned().collect(),
         affinity: workload.spec.affinity,
     })
 }

@@ -14,6 +14,7 @@ pub mod diag;
 mod facts;
 mod judge;
 mod report;
+mod several;
 mod target;
 
 use std::io;
@@ -27,6 +28,7 @@ use crate::freezer::{Freezer, FreezerError};
 use diag::Waiting;
 use facts::{Facts, Process};
 pub use report::{Blocker, Name, Object, Report, Resource};
+pub use several::open_twice;
 pub use target::{Needs, Offer, free_bytes};
 
 /// How often an obstacle has to be seen to be reported.

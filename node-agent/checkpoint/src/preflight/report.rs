@@ -46,6 +46,18 @@ pub struct Name {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reason", rename_all = "camelCase")]
 pub enum Blocker {
+    /// An obstacle in one of several containers.
+    InContainer {
+        /// The container's name.
+        container: String,
+        /// The obstacle.
+        blocker: Box<Blocker>,
+    },
+    /// Two containers have the same pipe or deleted file open. Each would get a copy of its contents.
+    OpenTwice {
+        /// The pipe or file.
+        path: PathBuf,
+    },
     /// A process has an object open that CRIU can't carry.
     Descriptor {
         /// The process.
@@ -234,6 +246,12 @@ impl Blocker {
     #[must_use]
     pub fn fact(&self) -> String {
         match self {
+            Self::InContainer { container, blocker } => {
+                format!("in container {container}, {}", blocker.fact())
+            }
+            Self::OpenTwice { path } => {
+                format!("two containers have {} open, which is a pipe or a deleted file", path.display())
+            }
             Self::Mount { path, kind } => format!("{} is a mount of type {kind}", path.display()),
             Self::NoSuchPath { path } => {
                 format!(
@@ -306,7 +324,9 @@ impl Blocker {
             Self::Bits32 { process } => {
                 format!("{process} is a 32-bit program, which the target's kernel doesn't run")
             }
-            Self::Mount { .. }
+            Self::InContainer { .. }
+            | Self::OpenTwice { .. }
+            | Self::Mount { .. }
             | Self::NoSuchPath { .. }
             | Self::OverLimit { .. }
             | Self::Room { .. }
@@ -320,6 +340,8 @@ impl Blocker {
     pub fn advice(&self) -> &'static str {
         match self {
             Self::Descriptor { object, .. } | Self::Mapped { object, .. } => object.advice(),
+            Self::InContainer { blocker, .. } => blocker.advice(),
+            Self::OpenTwice { .. } => "let them talk over TCP, or through files with names",
             Self::OutsideFile { .. } => "start the container again without it",
             Self::Deleted { .. } => "let the program close it, or keep it under a name",
             Self::OutsidePeer { .. } => "close that connection, or talk over TCP",

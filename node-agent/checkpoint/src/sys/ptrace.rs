@@ -34,6 +34,11 @@ pub(crate) fn seize(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, tid, 0, libc::PTRACE_O_TRACESYSGOOD as usize)
 }
 
+/// Begins to trace a thread without stopping it. The kernel kills the tracee if the tracer ends without having detached.
+pub(crate) fn seize_or_kill(tid: i32) -> io::Result<()> {
+    request(libc::PTRACE_SEIZE, tid, 0, (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL) as usize)
+}
+
 /// Suspends the tracee's seccomp filters for as long as it is traced.
 pub(crate) fn suspend_filters(tid: i32) -> io::Result<()> {
     let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP;
@@ -114,6 +119,19 @@ pub(crate) fn stop(tid: i32) -> io::Result<Option<Stop>> {
     // SAFETY: filled in by waitid (or still zero), so that the fields are those of a child's change of state.
     let (pid, status) = unsafe { (found.si_pid(), found.si_status()) };
     Ok((pid != 0).then(|| meaning(status)))
+}
+
+/// Waits until the tracee stops. An error if it ends instead; it isn't reaped then.
+pub(crate) fn await_stop(tid: i32) -> io::Result<Stop> {
+    let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
+    // SAFETY: a structure of integers, for which zero is a value.
+    let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
+    let flags = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT | libc::__WALL;
+    // SAFETY: `found` outlives the call and is what waitid(2) writes to.
+    if unsafe { libc::waitid(libc::P_PID, id, &raw mut found, flags) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
 }
 
 fn meaning(status: i32) -> Stop {

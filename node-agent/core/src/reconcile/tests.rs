@@ -26,6 +26,7 @@ fn task(epoch: u64, desired: Desired) -> TaskAssignment {
         ip: [10, 88, 0, 9].into(),
         desired,
         image: None,
+        companion_images: Default::default(),
         on_node_loss: NodeLossPolicy::Restart,
         restarts: 0,
         restore: None,

@@ -56,7 +56,7 @@ pub enum RequestError {
 }
 
 impl Container {
-    pub(super) fn new(instance: InstanceId, dir: &Path, run_dir: &Path) -> Self {
+    pub(crate) fn new(instance: InstanceId, dir: &Path, run_dir: &Path) -> Self {
         Self { instance, dir: dir.to_owned(), run_dir: run_dir.to_owned() }
     }
 

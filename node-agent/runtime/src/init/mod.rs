@@ -29,7 +29,7 @@ use nix::unistd::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::bundle::Bundle;
+use crate::bundle::{Bundle, Role};
 use crate::cgroup::{CgroupError, Entry};
 use crate::process::{Program, ProgramError};
 use crate::rootfs::{Rootfs, Step, Steps};
@@ -96,8 +96,9 @@ impl Init<'_> {
     /// Enters its cgroups by `entry` and becomes the container's program, or ends.
     pub(crate) fn run(self, entry: Entry) -> ! {
         let error = match self.prepare(entry) {
-            Ok(program) => match self.wait_for_go() {
-                Ok(()) => program.execute().into(),
+            Ok(program) => match self.wait_for_go().and_then(|()| program.map_or_else(|| self.look_up(), Ok))
+            {
+                Ok(program) => program.execute().into(),
                 Err(error) => error,
             },
             Err(error) => error,
@@ -112,7 +113,8 @@ impl Init<'_> {
         exit_now(code)
     }
 
-    fn prepare(&self, entry: Entry) -> Result<Program, InitError> {
+    /// Returns the program, unless that is looked up after the gate.
+    fn prepare(&self, entry: Entry) -> Result<Option<Program>, InitError> {
         become_leader().map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
         // First of all, so that the container pays for what is made in it. The cgroup namespace begins where we are then.
         entry.pass()?;
@@ -127,11 +129,15 @@ impl Init<'_> {
         unshare(CloneFlags::CLONE_NEWCGROUP)
             .map_err(|errno| step("make a cgroup namespace")(errno.into()))?;
         self.connect_stdio().map_err(step("connect standard input and output"))?;
-        let process = self.bundle.spec.process().as_ref().ok_or(InitError::NoProcess)?;
-        let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        let program = Program::look_up(process, self.bundle.user.as_deref(), seccomp)?;
+        let program = (self.bundle.role != Role::Main).then(|| self.look_up()).transpose()?;
         self.channel.send(&Report::Ready { masked }).map_err(InitError::Channel)?;
         Ok(program)
+    }
+
+    fn look_up(&self) -> Result<Program, InitError> {
+        let process = self.bundle.spec.process().as_ref().ok_or(InitError::NoProcess)?;
+        let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
+        Ok(Program::look_up(process, self.bundle.user.as_deref(), seccomp)?)
     }
 
     fn wait_for_pieces(&self) -> Result<Rootfs, InitError> {

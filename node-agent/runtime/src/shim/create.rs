@@ -11,13 +11,14 @@ use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use thiserror::Error;
 
 use super::channel::Channel;
+use super::companion::Main;
 use super::output::ContainerEnds;
 use super::protocol::Refusal;
 use super::state::External;
 use crate::bundle::Bundle;
 use crate::cgroup::{CgroupError, Limits};
 use crate::init::{Cue, Init, Report};
-use crate::namespaces::{NamespaceError, container_flags, map_ids};
+use crate::namespaces::{NamespaceError, container_flags, map_ids, users_of};
 use crate::rootfs::{self, RootfsError, Step, What};
 use crate::sys::{CloneOptions, Forked, clone3};
 use container_checkpoint::chain;
@@ -76,8 +77,12 @@ pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
 }
 
 /// Makes everything but the last step. After an error nothing of the container runs.
-pub(super) fn create(bundle: &Bundle, ends: ContainerEnds) -> Result<Waiting, CreateError> {
-    let (pid, pidfd, channel) = give_birth(bundle, ends)?;
+pub(super) fn create(
+    bundle: &Bundle,
+    main: Option<&Main>,
+    ends: ContainerEnds,
+) -> Result<Waiting, CreateError> {
+    let (pid, pidfd, channel) = give_birth(bundle, main, ends)?;
     match raise(bundle, pid, &channel) {
         Ok(externals) => Ok(Waiting { pid, pidfd, gate: Gate(channel), externals }),
         Err(error) => {
@@ -94,12 +99,17 @@ fn failed(step: &'static str) -> impl FnOnce(io::Error) -> CreateError {
     move |cause| CreateError::Step { step, cause }
 }
 
-fn give_birth(bundle: &Bundle, ends: ContainerEnds) -> Result<(i32, OwnedFd, Channel), CreateError> {
+fn give_birth(
+    bundle: &Bundle,
+    main: Option<&Main>,
+    ends: ContainerEnds,
+) -> Result<(i32, OwnedFd, Channel), CreateError> {
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
     let (ours, theirs) = pair.map_err(|errno| failed("make a socket pair")(errno.into()))?;
     let entry = bundle.cgroup.open_entry()?;
     let options = CloneOptions { namespaces: container_flags(bundle.idmap), cgroup: entry.birthplace() };
-    match clone3(&options).map_err(failed("make namespaces"))? {
+    let forked = main.map_or_else(|| clone3(&options), |main| main.fork(&options));
+    match forked.map_err(failed("make namespaces"))? {
         Forked::Parent(pid, pidfd) => Ok((pid, pidfd, Channel::new(ours))),
         Forked::Child => {
             // Init must see the end of the socket when the shim dies, so it may not hold the shim's side itself.
@@ -114,7 +124,10 @@ fn give_birth(bundle: &Bundle, ends: ContainerEnds) -> Result<(i32, OwnedFd, Cha
 fn raise(bundle: &Bundle, pid: i32, channel: &Channel) -> Result<Vec<External>, CreateError> {
     channel.set_timeout(INIT_STEP_TIMEOUT).map_err(failed("set a timeout"))?;
     set_oom_score(bundle, pid)?;
-    let userns = bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?;
+    let userns = match bundle.role.shares() {
+        Some(_) => Some(users_of(pid)?),
+        None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
+    };
     let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd))?;
     let mut externals = externals(&rootfs.below.steps);
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];

@@ -3,6 +3,7 @@
 use std::os::fd::AsFd;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use container_checkpoint::Shares;
 use rustix::process::{WaitId, WaitIdOptions, WaitIdStatus, waitid};
 
 use super::protocol::Event;
@@ -23,6 +24,12 @@ impl Shim {
         let Some(init) = self.init.take() else { return };
         self.gate = None;
         let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
+        // In a shared pid namespace the kernel doesn't kill the other processes.
+        if self.bundle.role.shares() == Some(Shares::Processes)
+            && let Err(error) = self.bundle.cgroup.kill_all()
+        {
+            complain("kill what is left of the container", &error);
+        }
         let reason = self.filling.reason();
         self.finish(status.as_ref().map_or((255, None), exit_of), reason);
     }

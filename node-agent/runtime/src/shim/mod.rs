@@ -7,6 +7,7 @@
 //! If the shim dies, its container dies with it: nobody would be left to freeze it when its lease ends.
 
 pub(crate) mod channel;
+mod companion;
 mod create;
 mod filling;
 mod life;

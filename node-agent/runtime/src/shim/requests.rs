@@ -102,7 +102,8 @@ impl Shim {
         prepare_cgroup(&self.bundle).map_err(refused)?;
 
         let ends = self.open_output().map_err(refused)?;
-        let waiting = create(&self.bundle, ends)?;
+        let main = self.find_main().map_err(refused)?;
+        let waiting = create(&self.bundle, main.as_ref(), ends)?;
         self.state.init = ProcessId::of(waiting.pid);
         self.state.externals = waiting.externals;
         self.state.phase = Phase::Created;

@@ -67,7 +67,7 @@ impl Shim {
         let root = make_shared_root(&self.run_dir).map_err(refused)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_volumes(&root, volumes).map_err(refused)?);
-        let criu = start_criu(order, &root, &externals, &self.bundle.cgroup, &ends).map_err(refused)?;
+        let criu = start_criu(order, &root, &externals, &self.bundle, &ends).map_err(refused)?;
         self.prepared = Some(Restore { criu, root });
         self.state.externals = externals;
         self.state.phase = Phase::Prepared;
@@ -79,6 +79,9 @@ impl Shim {
     pub(super) fn begin_restore(&mut self, memory: Vec<OwnedFd>) -> Result<(), Refusal> {
         self.require("restore", Phase::Prepared)?;
         self.take_up().map_err(refused)?;
+        if let Some((main, restore)) = self.find_main().map_err(refused)?.zip(self.prepared.as_mut()) {
+            restore.criu.beside(main.init.pid());
+        }
         self.filling.take(memory).map_err(refused)?;
         self.restore_verdict = None;
         self.state.phase = Phase::Restoring;
@@ -122,6 +125,11 @@ impl Shim {
     /// A point of CRIU's work. Most pass.
     fn on_hook(&mut self, notification: &Notification) -> Answer {
         let hook = match &notification.event {
+            // The agent connects the network of the main container only.
+            CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
+                self.state.init = notification.pid.and_then(ProcessId::of);
+                return Ok(());
+            }
             CriuEvent::SetupNamespaces => Hook::SetupNamespaces,
             CriuEvent::PostRestore => Hook::PostRestore,
             CriuEvent::PreDump
@@ -220,7 +228,7 @@ fn start_criu(
     order: &RestoreOrder,
     root: &Path,
     externals: &[External],
-    cgroup: &crate::cgroup::Cgroup,
+    bundle: &crate::bundle::Bundle,
     ends: &ContainerEnds,
 ) -> Result<Prepared, RestoreError> {
     let mut criu = Criu::at(order.criu.clone());
@@ -235,7 +243,8 @@ fn start_criu(
         logs: order.log_dir.clone(),
         root: root.to_owned(),
         mounts: externals.iter().filter_map(mount).collect(),
-        cgroups: cgroup.dirs().map(Path::to_owned).collect(),
+        shares: bundle.role.shares(),
+        cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
         log_level: order.log_level,
         connections: order.connections,
     };

@@ -60,6 +60,7 @@ impl Node {
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,
+            role: container_runtime::Role::Alone,
             logs: LogLimits::default(),
             files: Vec::new(),
             instance,

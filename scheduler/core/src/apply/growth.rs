@@ -8,14 +8,14 @@ use dray_model::resources::MemoryBytes;
 use dray_model::spec::Template;
 use dray_model::validate::Violation;
 use dray_model::{Migration, Volume, Workload};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A volume that is to be larger than it is.
 struct Growth {
     volume: Volume,
     size_bytes: u64,
-    /// Which of the template's volumes it is.
-    number: usize,
+    /// Where the manifest asks for the volume.
+    field: String,
 }
 
 /// What a template makes larger of the volumes that a workload's tasks have. Tasks of earlier revisions get theirs when they are replaced.
@@ -24,11 +24,16 @@ fn growths(state: &State, workload: &Workload, template: &Template) -> Vec<Growt
     let present = tasks.filter(|task| task.revision == workload.revision && task.node.is_some());
     let volumes: Vec<&Volume> = present.flat_map(|task| state.volumes().of_slot(&task.id)).collect();
     let mut growths = Vec::new();
-    for (number, wanted) in template.container().volumes.iter().enumerate() {
+    let mut seen = BTreeSet::new();
+    for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name)) {
         let size_bytes = wanted.size.0;
         let smaller =
             volumes.iter().filter(|volume| volume.id.name == wanted.name && volume.size_bytes < size_bytes);
-        growths.extend(smaller.map(|volume| Growth { volume: Volume::clone(volume), size_bytes, number }));
+        growths.extend(smaller.map(|volume| Growth {
+            volume: Volume::clone(volume),
+            size_bytes,
+            field: field.clone(),
+        }));
     }
     growths
 }
@@ -37,7 +42,7 @@ fn growths(state: &State, workload: &Workload, template: &Template) -> Vec<Growt
 pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> Result<(), Refusal> {
     let mut promised: BTreeMap<NodeName, u64> = BTreeMap::new();
     let mut violations = Vec::new();
-    for Growth { volume, size_bytes, number } in growths(state, workload, template) {
+    for Growth { volume, size_bytes, field } in growths(state, workload, template) {
         let more = size_bytes - volume.size_bytes;
         let on_node = promised.entry(volume.node.clone()).or_default();
         *on_node = on_node.saturating_add(more);
@@ -58,10 +63,7 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
         } else {
             continue;
         };
-        violations.push(Violation {
-            field: format!("spec.template.containers[0].volumes[{number}].size"),
-            problem,
-        });
+        violations.push(Violation { field: format!("{field}.size"), problem });
     }
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
 }

@@ -33,7 +33,7 @@ pub(super) fn check_name(state: &State, name: &WorkloadName) -> Result<(), Refus
 /// Refuses to publish a port that another workload has published, or on which a node itself listens.
 pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
     let mut violations = Vec::new();
-    for (i, (protocol, port)) in published(spec) {
+    for (field, (protocol, port)) in published(spec) {
         let has = |other: &&Workload| {
             other.name != *name && published(&other.spec).any(|(_, its)| its == (protocol, port))
         };
@@ -51,17 +51,16 @@ pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpe
             }
         };
         if let Some(problem) = problem {
-            let field = format!("spec.template.containers[0].ports[{i}].publish");
+            let field = format!("{field}.publish");
             violations.push(Violation { field, problem: format!("{problem}; choose another one") });
         }
     }
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
 }
 
-/// The published ports of a workload, each with its place in the list of ports.
-fn published(spec: &WorkloadSpec) -> impl Iterator<Item = (usize, (Protocol, u16))> {
-    let ports = spec.template.container().ports.iter().enumerate();
-    ports.filter_map(|(i, port)| Some((i, (port.protocol, port.publish?))))
+/// The published ports of a workload, each with its path in the manifest.
+fn published(spec: &WorkloadSpec) -> impl Iterator<Item = (String, (Protocol, u16))> {
+    spec.template.port_fields().filter_map(|(field, port)| Some((field, (port.protocol, port.publish?))))
 }
 
 /// Says so if a new workload takes the name of another one's task.

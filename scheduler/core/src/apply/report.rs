@@ -72,6 +72,7 @@ fn observed(state: &State, task: &Task, report: &TaskReport) -> Observed {
         restarts: report.restarts,
         last_exit: report.last_exit,
         unready: report.unready && report.phase == TaskPhase::Running && state.level() >= Rules::VOLUMES,
+        containers: if state.level() >= Rules::SECRETS { report.containers.clone() } else { Vec::new() },
         turned_ms: old.turned_ms,
     }
 }

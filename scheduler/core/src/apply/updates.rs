@@ -66,7 +66,9 @@ fn rollout(state: &State, old: &Workload, origin: Origin) -> Option<Rollout> {
 
 fn of(workload: &Workload, origin: Origin) -> Revision {
     let image = workload.spec.template.container().image.clone();
-    Revision { created_ms: 0, origin, image, failure: None }
+    let companions = workload.spec.template.companions();
+    let companion_images = companions.map(|other| (other.name.clone(), other.image.clone())).collect();
+    Revision { created_ms: 0, origin, image, companion_images, failure: None }
 }
 
 /// Adds a revision to what is remembered, and forgets the oldest that needn't come back.
@@ -170,7 +172,9 @@ fn go_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>)
     let revision = old.revision + 1;
     let mut template = pinned.without_pins();
     if let Some(known) = old.revisions.get(&to) {
-        template.containers[0].image = known.image.clone();
+        for container in &mut template.containers {
+            container.image.clone_from(known.companion_images.get(&container.name).unwrap_or(&known.image));
+        }
     }
     state.keep_template(&old.name, revision, pinned);
     let spec = WorkloadSpec { template, ..old.spec.clone() };

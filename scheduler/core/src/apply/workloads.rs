@@ -301,12 +301,13 @@ fn warnings(
                 .into(),
         );
     }
-    let image = &new.template.container().image;
+
     let present = state.workload(name).and_then(|workload| state.template(name, workload.revision));
     let same = present.filter(|_| old.is_some_and(|old| old.template == new.template));
-    if let (Some(present), Some(imported)) = (same, state.image(image))
-        && present.container().image != imported.pinned()
-    {
+    let images = new.template.images().zip(same.into_iter().flat_map(|present| present.images()));
+    let is_stale =
+        |(image, present): &(&str, &str)| state.image(image).is_some_and(|now| now.pinned() != *present);
+    for (image, _) in images.filter(is_stale).collect::<BTreeSet<_>>() {
         warnings
             .push(format!("{image} was imported anew since; `clusterctl restart {name}` has it run that"));
     }
@@ -326,8 +327,7 @@ fn volume_warnings(
         warnings
             .push(format!("kept for later: {kept}; `clusterctl delete volume` deletes what you don't need"));
     }
-    let mounted =
-        |volume: &Volume| new.template.container().volumes.iter().any(|wanted| wanted.name == volume.id.name);
+    let mounted = |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
     if let Some(found) = volumes_of(state, name, before..new.replicas, mounted) {
         warnings.push(format!("used again, with what is in it: {found}"));
     }
@@ -337,7 +337,7 @@ fn volume_warnings(
         warnings.push(format!("kept, but not mounted by this template: {left_out}"));
     }
     let news = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
-    let has_single = new.template.container().volumes.iter().any(|volume| volume.copies < 2);
+    let has_single = new.template.volumes().any(|volume| volume.copies < 2);
     if news && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
             "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds starts on another node with empty \
@@ -385,7 +385,7 @@ fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Resul
     let theirs = theirs.map(|(_, volume)| volume).take_while(|volume| volume.id.task.workload == *name);
     let theirs: Vec<&Volume> = theirs.collect();
     let mut violations = Vec::new();
-    for (i, wanted) in template.container().volumes.iter().enumerate() {
+    for (field, wanted) in template.volume_fields() {
         let larger =
             theirs.iter().find(|volume| volume.id.name == wanted.name && volume.size_bytes > wanted.size.0);
         if let Some(volume) = larger {
@@ -395,8 +395,7 @@ fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Resul
                 volume.id,
                 MemoryBytes(volume.size_bytes)
             );
-            violations
-                .push(Violation { field: format!("spec.template.containers[0].volumes[{i}].size"), problem });
+            violations.push(Violation { field: format!("{field}.size"), problem });
         }
     }
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
@@ -437,10 +436,10 @@ pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), R
 
 /// Refuses an image that no node has: nothing would bring it there.
 fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
-    let image = &template.container().image;
-    if state.image(image).is_some() {
+    let Some((i, image)) = template.images().enumerate().find(|(_, image)| state.image(image).is_none())
+    else {
         return Ok(());
-    }
+    };
     let known = state.images().values().filter(|image| !image.is_former());
     let known: Vec<&str> = known.map(|image| image.reference.as_str()).take(5).collect();
     let known = if known.is_empty() { "none".into() } else { known.join(", ") };
@@ -448,7 +447,7 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
         "no node has {image:?}: import it with `clusterctl image import FILE` (`docker save {image} -o FILE` makes \
          one); there are: {known}"
     );
-    let field = "spec.template.containers[0].image".into();
+    let field = format!("spec.template.containers[{i}].image");
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
 }
 

@@ -39,7 +39,7 @@ fn end(volume: &Volume, copy: &VolumeCopy, reason: &str, plan: &mut Plan) {
 /// Whether the volume's workload asks for a second copy.
 fn wants_copy(state: &State, volume: &Volume) -> bool {
     let workload = state.workload(&volume.id.task.workload).filter(|_| !volume.id.is_left_behind());
-    let mut wanted = workload.into_iter().flat_map(|workload| &workload.spec.template.container().volumes);
+    let mut wanted = workload.into_iter().flat_map(|workload| workload.spec.template.volumes());
     wanted.any(|wanted| wanted.name == volume.id.name && wanted.copies > 1)
 }
 

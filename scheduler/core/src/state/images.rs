@@ -20,17 +20,15 @@ impl State {
         }
         let revisions = self.templates_in_need().into_iter();
         let checkpoints = self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec.template);
-        let used = revisions.chain(checkpoints).map(|template| template.container().image.as_str());
+        let used = revisions.chain(checkpoints).flat_map(Template::images);
         used.filter(|image| self.images().contains_key(*image)).collect()
     }
 
     /// The first workload or checkpoint that names an image, or was made from it.
     pub(crate) fn user_of(&self, image: &Image) -> Option<String> {
         let pinned = image.pinned();
-        let uses = |template: &Template| {
-            let used = &template.container().image;
-            *used == image.reference || *used == pinned
-        };
+        let uses =
+            |template: &Template| template.images().any(|used| used == image.reference || used == pinned);
         let workload = self.workloads().values().find(|workload| {
             let revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
             let mut run = revisions.filter(|(revision, _)| self.is_run(&workload.name, **revision));
@@ -44,8 +42,10 @@ impl State {
     /// A template that means the present content of its image's name, if there is any.
     pub(super) fn pinned(&self, template: &Template) -> Template {
         let mut template = template.clone();
-        if let Some(image) = self.image(&template.container().image) {
-            template.containers[0].image = image.pinned();
+        for container in &mut template.containers {
+            if let Some(image) = self.image(&container.image) {
+                container.image = image.pinned();
+            }
         }
         template
     }

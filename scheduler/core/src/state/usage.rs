@@ -5,7 +5,7 @@ use super::Tables;
 use crate::level::Level;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::resources::{Amounts, Quantities};
-use dray_model::spec::Template;
+use dray_model::spec::{Container, Template};
 use dray_model::{Migration, Task, TaskPhase, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,10 +70,16 @@ pub(super) struct Usage {
     nothing: NodeUse,
 }
 
-/// What a task of a template needs: its requests; where there is none, its
-/// limits.
+/// What a task of a template needs: enough for all containers that run together, and for each init container alone.
 pub(crate) fn needs(template: &Template) -> Amounts {
-    let resources = template.container().resources;
+    let of = |init| template.containers.iter().filter(move |one| one.init == init).map(needs_of_container);
+    let together = of(false).fold(Amounts::default(), Amounts::plus);
+    of(true).fold(together, |most, init| most.plus(init.minus(most)))
+}
+
+/// What a container needs: its requests; where there is none, its limits.
+fn needs_of_container(container: &Container) -> Amounts {
+    let resources = container.resources;
     let (asked, most) = (resources.requests, resources.limits);
     Amounts::from(Quantities {
         cpu: asked.cpu.or(most.cpu),

@@ -279,8 +279,9 @@ impl State {
     /// Writes an image, new or changed. Templates that have waited for its name mean it from now on.
     pub(crate) fn put_image(&mut self, image: Image) {
         let revisions = self.tables.templates.values_mut().flat_map(|revisions| revisions.values_mut());
-        for template in revisions.filter(|template| template.container().image == image.reference) {
-            Arc::make_mut(template).containers[0].image = image.pinned();
+        for template in revisions.filter(|template| template.images().any(|name| name == image.reference)) {
+            let containers = Arc::make_mut(template).containers.iter_mut();
+            containers.filter(|one| one.image == image.reference).for_each(|one| one.image = image.pinned());
         }
         let reference = image.reference.clone();
         self.tables.images.insert(reference.clone(), image);

@@ -419,6 +419,7 @@ impl World {
             restarts: 0,
             last_exit: None,
             since_ms: self.now_ms,
+            containers: Vec::new(),
             unready: false,
         });
         let tasks = tasks.collect();
@@ -583,6 +584,7 @@ impl World {
             restarts: 0,
             last_exit: None,
             since_ms: self.now_ms,
+            containers: Vec::new(),
             unready: false,
         };
         let session = self.state.session(name)?;

@@ -360,6 +360,7 @@ impl Bench {
                 at_ms: self.now_ms,
             }),
             since_ms: self.now_ms,
+            containers: Vec::new(),
             unready: words.key("ready") == Some("no"),
         }
     }
@@ -384,6 +385,7 @@ impl Bench {
             restarts: task.restarts,
             last_exit: None,
             since_ms: self.now_ms,
+            containers: Vec::new(),
             unready: false,
         });
         let (tasks, session) = (tasks.collect(), self.state.session(node).unwrap_or(0));

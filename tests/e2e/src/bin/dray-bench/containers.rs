@@ -73,6 +73,7 @@ impl Bench {
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,
+            role: container_runtime::Role::Alone,
             logs: LogLimits::default(),
             files: Vec::new(),
             instance,

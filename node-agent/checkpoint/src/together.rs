@@ -1,0 +1,121 @@
+//! Dumps the containers of a task in one freeze. Each container has a CRIU of its own, and all of them work at the same time.
+//!
+//! ```text
+//! all CRIUs are ready -> all containers are frozen -> frozen() -> all are dumped -> held() -> all have the same fate
+//! ```
+//!
+//! No container is dumped before all stand still. Each has a freezer of its own, because CRIU thaws the cgroup that it dumps.
+
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::{self, Scope, ScopedJoinHandle};
+
+use crate::criu::{Criu, Refused, SessionError};
+use crate::dump::{DumpError, DumpHooks, DumpSpec, Fate, Outcome, PATIENCE, Phases, dump, refusal};
+use crate::sockets::ask_for_acknowledgements;
+use crate::withhold::Carried;
+
+/// Dumps several containers as [`dump`] does one. Each hook is called once, for all containers.
+///
+/// # Errors
+/// When one of the containers can't be dumped. All of them are then left as [`DumpError`] says.
+pub fn dump_together(
+    criu: &Criu,
+    main: &DumpSpec,
+    others: &[&DumpSpec],
+    hooks: DumpHooks<'_>,
+) -> Result<Outcome, DumpError> {
+    thread::scope(|scope| {
+        let (followers, threads): (Vec<_>, Vec<_>) =
+            others.iter().map(|spec| Follower::begin(scope, criu, spec)).unzip();
+        let outcome = lead(criu, main, &followers, hooks);
+        // A CRIU that still waits is refused by this, and lets go of its container.
+        drop(followers);
+        let ended = threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        let cause = ended.filter_map(Result::err).find(|error| !is_called_off(error));
+        cause.map_or(outcome, Err)
+    })
+}
+
+/// Dumps the main container, and takes the others through the same steps.
+fn lead(
+    criu: &Criu,
+    main: &DumpSpec,
+    followers: &[Follower<'_>],
+    hooks: DumpHooks<'_>,
+) -> Result<Outcome, DumpError> {
+    let await_all =
+        || followers.iter().try_for_each(|follower| follower.reached.recv().map_err(|_| called_off()));
+    let mut ready = || await_all().and_then(|()| (hooks.ready)());
+    let mut frozen = || {
+        let others = followers.iter().map(|follower| &follower.spec.freezer);
+        others.clone().try_for_each(|freezer| freezer.freeze(PATIENCE)).map_err(|error| refusal(&error))?;
+        let carried = (hooks.frozen)()?;
+        if !followers.is_empty() {
+            // An acknowledgement may let more data through. That must be over before the other end is dumped.
+            others
+                .chain([&main.freezer])
+                .try_for_each(ask_for_acknowledgements)
+                .map_err(|error| refusal(&error))?;
+        }
+        followers
+            .iter()
+            .try_for_each(|follower| follower.go.send(carried.clone()).map_err(|_| called_off()))?;
+        Ok(carried)
+    };
+    let mut held = |phases: &Phases| {
+        let began = std::time::Instant::now();
+        let fate = await_all().map_or(Fate::Keep, |()| {
+            (hooks.held)(&Phases { dump: phases.dump + began.elapsed(), ..*phases })
+        });
+        for follower in followers {
+            // A dump that has failed needs no fate.
+            let _failed = follower.fate.send(fate);
+        }
+        fate
+    };
+    dump(criu, main, DumpHooks { ready: &mut ready, frozen: &mut frozen, held: &mut held })
+}
+
+/// The dump of a container other than the main one.
+struct Follower<'a> {
+    spec: &'a DumpSpec,
+    /// Gets a message when CRIU is ready, and another when the images are complete.
+    reached: Receiver<()>,
+    go: Sender<Carried>,
+    fate: Sender<Fate>,
+}
+
+impl<'a> Follower<'a> {
+    fn begin(
+        scope: &'a Scope<'a, '_>,
+        criu: &'a Criu,
+        spec: &'a DumpSpec,
+    ) -> (Self, ScopedJoinHandle<'a, Result<Outcome, DumpError>>) {
+        let ((reach, reached), (go, may_go), (fate, decided)) = (channel(), channel(), channel());
+        let thread = scope.spawn(move || {
+            let carried = std::cell::Cell::new(Carried::new());
+            let mut ready = || {
+                reach.send(()).map_err(|_| called_off())?;
+                may_go.recv().map(|memory| carried.set(memory)).map_err(|_| called_off())
+            };
+            let mut held =
+                |_: &Phases| reach.send(()).ok().and_then(|()| decided.recv().ok()).unwrap_or(Fate::Keep);
+            dump(
+                criu,
+                spec,
+                DumpHooks { ready: &mut ready, frozen: &mut || Ok(carried.take()), held: &mut held },
+            )
+        });
+        (Self { spec, reached, go, fate }, thread)
+    }
+}
+
+fn called_off() -> Refused {
+    Refused::because("another container of the task can't be dumped")
+}
+
+fn is_called_off(error: &DumpError) -> bool {
+    matches!(error, DumpError::Criu { cause: SessionError::Refused { reason, .. }, .. } if *reason == called_off())
+}

@@ -1,0 +1,80 @@
+//! Makes the init of a companion: a container that shares namespaces of its task's main container.
+
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+
+use container_checkpoint::Shares;
+use nix::sched::{CloneFlags, setns};
+use nix::sys::prctl::{set_child_subreaper, set_dumpable};
+use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid};
+
+use super::Shim;
+use super::state::read_state;
+use crate::bundle::Role;
+use crate::client::{Container, Process};
+use crate::sys::{CloneOptions, Forked, clone3, exit_now};
+
+/// The main container of a companion's task.
+#[derive(Debug)]
+pub(super) struct Main {
+    pub init: Process,
+    shares: Shares,
+}
+
+impl Shim {
+    /// Finds the main container, if this container is a companion.
+    pub(super) fn find_main(&self) -> io::Result<Option<Main>> {
+        let Role::Companion { main, shares } = &self.bundle.role else { return Ok(None) };
+        let [dir, run_dir] = [&self.dir, &self.run_dir].map(|own| own.with_file_name(main.as_str()));
+        // A shim doesn't answer while its CRIU works, and an init that waits at the gate isn't in the record yet.
+        let init = match read_state(&dir, &run_dir).map_err(io::Error::other)?.and_then(|state| state.init) {
+            Some(init) => Process::open(init)?,
+            None => Container::new(main.clone(), &dir, &run_dir).init().map_err(io::Error::other)?,
+        };
+        let init = init.ok_or_else(|| io::Error::other("the task's main container has ended"))?;
+        Ok(Some(Main { init, shares: *shares }))
+    }
+}
+
+impl Main {
+    /// Forks as [`clone3`] does, but into the shared namespaces. A process can't leave a user namespace again. So a go-between
+    /// enters the namespaces, forks a sibling, tells its pid or the negated error number, and ends.
+    pub(super) fn fork(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
+        let (mut hear, mut tell) = io::pipe()?;
+        let Forked::Parent(_, between) = clone3(&CloneOptions::default())? else {
+            let result = match self.fork_sibling(options) {
+                Ok(Forked::Child) => return Ok(Forked::Child),
+                Ok(Forked::Parent(pid, _)) => pid,
+                Err(cause) => -cause.raw_os_error().unwrap_or(libc::EINVAL),
+            };
+            exit_now(i32::from(tell.write_all(&result.to_ne_bytes()).is_err()))
+        };
+        drop(tell);
+        waitid(WaitId::PidFd(between.as_fd()), WaitIdOptions::EXITED)?;
+        let mut result = [0; 4];
+        hear.read_exact(&mut result)?;
+        let result = i32::from_ne_bytes(result);
+        let pid = Pid::from_raw(result.max(0)).ok_or_else(|| io::Error::from_raw_os_error(-result))?;
+        Ok(Forked::Parent(result, pidfd_open(pid, PidfdFlags::empty())?))
+    }
+
+    fn fork_sibling(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
+        // The other containers must not look into a process that still has the shim's memory and descriptors.
+        set_dumpable(false)?;
+        let shared = self.shares.namespaces();
+        setns(&self.init, CloneFlags::from_bits_retain(shared))?;
+        let own = options.namespaces & !u64::from(shared.cast_unsigned());
+        let forked = clone3(&CloneOptions {
+            namespaces: own | u64::from(libc::CLONE_PARENT.cast_unsigned()),
+            ..*options
+        })?;
+        // Orphans must stay in their container: CRIU dumps a container as one tree of processes.
+        if matches!(forked, Forked::Child)
+            && self.shares == Shares::Processes
+            && set_child_subreaper(true).is_err()
+        {
+            exit_now(125);
+        }
+        Ok(forked)
+    }
+}

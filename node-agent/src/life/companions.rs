@@ -1,0 +1,266 @@
+//! The life of a task with several containers. For the node task it is one instance, which lives as long as its main container.
+//!
+//! ```text
+//! main container made, waits -> init containers, one by one -> other companions start -> main container starts
+//! main container ends -> the companions are stopped -> the task has ended
+//! a companion ends -> it has finished, and the task runs on; or the main container is stopped, with the companion as the cause
+//! ```
+
+use super::sandbox::used_ids;
+use super::start::Plan;
+use super::stop::choose_signal;
+use super::watch::{Ended, listen, lost};
+use super::{Life, lease, model_exit};
+use crate::handle::Message;
+use crate::instance::{ContainerName, Member, active, cause, live, members, note_cause, runtime_id};
+use crate::machine::Machine;
+use crate::probe::{recall, standing};
+use agent_core::Event;
+use agent_core::health::Standing;
+use agent_core::several::{Cause, ends_task};
+use anyhow::{Context as _, Result, anyhow};
+use container_checkpoint::Shares;
+use container_image::Files;
+use container_network::NetNs;
+use container_runtime::{Adopted, Container, Event as ShimEvent, Phase, Process, ProcessId, Role, State};
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::several::ContainerStatus;
+use dray_model::spec::Template;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio::sync::{broadcast, oneshot};
+
+/// How long a killed container may take to end.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Makes the bundles of several containers share what they are to share.
+pub(super) fn join(plans: &mut [Plan], template: &Template) -> Result<()> {
+    let (main, others) = plans.split_first_mut().context("the task has no container")?;
+    main.bundle.role = Role::Main;
+    // There is one user namespace, which needs the ids of all images.
+    for Plan { bundle, .. } in others.iter() {
+        let ids = used_ids(bundle.user.as_deref(), Files::new(&bundle.layers))?;
+        main.bundle.idmap = main.bundle.idmap.map(|map| map.with_high(ids));
+    }
+    for Plan { is_init, bundle, .. } in others {
+        bundle.idmap = main.bundle.idmap;
+        let shares = if template.share_processes && !*is_init { Shares::Processes } else { Shares::Network };
+        bundle.role = Role::Companion { main: main.bundle.instance.clone(), shares };
+        bundle.link = None;
+    }
+    Ok(())
+}
+
+/// Runs the init containers to their ends, and starts the other companions. If an init container fails, the error is a [`Cause`].
+pub(super) async fn start(life: &Life, task: &TaskAssignment, mut plans: Vec<Plan>) -> Result<()> {
+    plans.sort_by_key(|plan| !plan.is_init);
+    for plan in plans {
+        let member = plan.member.clone();
+        start_one(life, task, plan).await.map_err(|error| member.blame(error))?;
+    }
+    Ok(())
+}
+
+async fn start_one(life: &Life, task: &TaskAssignment, Plan { member, is_init, bundle }: Plan) -> Result<()> {
+    let lease = lease(life, task).await?;
+    let start = move |machine: &Machine| {
+        let container = machine.runtime.create(&bundle)?;
+        container.lease(lease)?;
+        container.start()?;
+        Ok(container)
+    };
+    let container = life.make(&member.instance, start).await?;
+    if is_init { await_init(life, member, &container).await } else { Ok(()) }
+}
+
+async fn await_init(life: &Life, member: Member, container: &Container) -> Result<()> {
+    let id = member.instance.clone();
+    life.node.tell(Message::Containers(id.clone())).await;
+    let (tell, ended) = oneshot::channel();
+    listen(member.clone(), container, Run::now(life, &id)?, |_, ended| drop(tell.send(ended)))?;
+    let (exit, reason) = ended.await?;
+    let note = move |machine: &Machine| {
+        if exit.success() {
+            return member.note_finished(machine, &exit);
+        }
+
+        let cause = Cause { container: member.name, exit, reason };
+        note_cause(machine, &member.instance, &cause)?;
+        live(machine, &member.instance)?.0.kill_all()?;
+        Err(anyhow!(cause))
+    };
+    life.make(&id, note).await
+}
+
+/// Watches all companions that haven't finished.
+pub(crate) fn watch_companions(life: &Life, id: &InstanceId) -> Result<()> {
+    for member in active(&life.machine, id)?.into_iter().skip(1) {
+        match life.machine.runtime.adopt(&runtime_id(&member))? {
+            Adopted::Live(container, _) => drop(watch_companion(life, member, &container)?),
+            Adopted::Dead(state) => {
+                let ended = state
+                    .and_then(|state| state.exit)
+                    .map_or((lost(), None), |exit| (model_exit(&exit), exit.error));
+                let run = Run::now(life, id)?;
+                tokio::task::spawn_blocking(move || run.companion_ended(&member, ended));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Watches a companion until it has ended. The receiver hears everything else that its shim says.
+pub(crate) fn watch_companion(
+    life: &Life,
+    member: Member,
+    container: &Container,
+) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
+    let run = Run::now(life, &member.instance)?;
+    listen(member.clone(), container, run, move |run, ended| run.companion_ended(&member, ended))
+}
+
+/// Kills the companions of a main container that doesn't run.
+pub(crate) fn kill_companions(machine: &Machine, id: &InstanceId) {
+    let kill = |member: &Member| Ok(machine.cgroups.instance(&runtime_id(member)).kill_all()?);
+    if let Err(error) = active(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill)) {
+        tracing::warn!(instance = %id, "kill the task's other containers: {error:#}");
+    }
+}
+
+/// How a task has ended: as the companion that has ended it, or else as its main container.
+pub(crate) fn task_exit(machine: &Machine, id: &InstanceId, main: Ended) -> Ended {
+    cause(machine, id).map_or(main, |cause| (cause.exit, Some(cause.to_string())))
+}
+
+/// The state of each container by the records of the shims. Empty for a task with one container.
+pub(crate) fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
+    let status = |member: Member| {
+        let state = recorded(machine, &member);
+        let is_there =
+            |state: &State| state.init.is_some_and(|init| matches!(Process::open(init), Ok(Some(_))));
+        let running = state
+            .as_ref()
+            .is_some_and(|state| matches!(state.phase, Phase::Running | Phase::Restoring) && is_there(state));
+        let ready =
+            running && recall(machine, &member).is_some_and(|known| known.standing == Standing::Ready);
+        // A main container that was killed after a failed init container has never run.
+        let has_run = |state: &State| state.started_at_ms.is_some() || cause(machine, id).is_none();
+        let last_exit = member.finished(machine).or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
+        ContainerStatus { name: member.name, running, ready, last_exit }
+    };
+    members(machine, id).into_iter().filter(|all| all.len() > 1).flatten().map(status).collect()
+}
+
+fn recorded(machine: &Machine, id: &impl ContainerName) -> Option<State> {
+    machine.runtime.last_state(&runtime_id(id)).ok()?
+}
+
+/// One run of a task, as a watching thread knows it. After a restart the containers have the same names again; a thread that
+/// is late must leave those alone.
+pub(super) struct Run {
+    life: Life,
+    id: InstanceId,
+    /// The main container's shim. `None` for a task with one container.
+    shim: Option<ProcessId>,
+}
+
+impl Run {
+    pub(super) fn now(life: &Life, id: &InstanceId) -> Result<Run> {
+        let has_companions = members(&life.machine, id)?.len() > 1;
+        let main = if has_companions { life.machine.runtime.last_state(&runtime_id(id))? } else { None };
+        Ok(Run { life: life.clone(), id: id.clone(), shim: main.map(|state| state.shim) })
+    }
+
+    pub(super) fn has_companions(&self) -> bool {
+        self.shim.is_some()
+    }
+
+    /// Tells the node task that the task has all of its memory, unless one of several containers still lacks some.
+    pub(super) fn tell_filled(&self) {
+        let machine = &self.life.machine;
+        let is_filled = |member: &Member| {
+            recorded(machine, member).is_some_and(|state| state.phase == Phase::Running && !state.filling)
+        };
+        if !self.has_companions() || active(machine, &self.id).is_ok_and(|all| all.iter().all(is_filled)) {
+            self.tell(Event::Filled);
+        }
+    }
+
+    /// Stops the companions of a main container that has ended, and waits for their ends.
+    pub(super) fn stop_companions(&self) {
+        if self.main().is_some()
+            && let Err(error) = active(&self.life.machine, &self.id).and_then(|all| self.stop(&all[1..]))
+        {
+            tracing::warn!(instance = %self.id, "stop the task's other containers: {error:#}");
+            kill_companions(&self.life.machine, &self.id);
+        }
+    }
+
+    fn companion_ended(&self, member: &Member, ended: Ended) {
+        if let Err(error) = self.try_companion_ended(member, ended) {
+            tracing::warn!(instance = %member, "act on the end of the container: {error:#}");
+        }
+    }
+
+    fn try_companion_ended(&self, member: &Member, (exit, reason): Ended) -> Result<()> {
+        let machine = &self.life.machine;
+        let Some(main) = self.main().filter(|main| main.exit.is_none()) else { return Ok(()) };
+        if self.life.node.task(&self.id).is_ok_and(|task| !ends_task(&task.template.restart, &exit)) {
+            member.note_finished(machine, &exit)?;
+            self.tell(Event::Examined(standing(machine, &self.id)));
+            self.tell_filled();
+            return Ok(());
+        }
+        // If processes are shared, an init that ends kills the companions before its own end is known. It has no namespaces by then.
+        let main_lives = main.init.is_some_and(|init| NetNs::of_pid(init.pid.cast_unsigned()).is_ok());
+        let cause = Cause { container: member.name.clone(), exit, reason };
+        let noted = if main_lives { note_cause(machine, &self.id, &cause) } else { Ok(()) };
+        self.stop(&[Member::main(&self.id)]).and(noted)
+    }
+
+    /// Asks containers to end, and kills them after the grace period. A task that isn't this node's gets no grace.
+    fn stop(&self, members: &[Member]) -> Result<()> {
+        let (machine, task) = (&self.life.machine, self.life.node.task(&self.id).ok());
+        let deadline = Instant::now() + task.as_ref().map_or(Duration::ZERO, |task| task.template.stop_grace);
+        let mut asked = Vec::new();
+        for member in members {
+            let Some((container, state)) = live(machine, member).ok().filter(|_| self.main().is_some())
+            else {
+                continue;
+            };
+            let Some(init) = state.init.map_or(Ok(None), Process::open)? else { continue };
+            if let Some((_, own)) =
+                task.as_ref().and_then(|task| Member::named(&self.id, task, &member.name).ok())
+            {
+                // The container may have ended just now. Otherwise it is killed below.
+                let _ended = container.signal(choose_signal(
+                    machine,
+                    own.template.stop_signal.clone(),
+                    own.image.as_ref(),
+                ));
+            }
+            asked.push((container, init));
+        }
+        for (container, init) in asked {
+            if !init.wait(deadline.saturating_duration_since(Instant::now()))? {
+                container.kill_all()?;
+                init.wait(KILL_TIMEOUT)?;
+            }
+            // A shim records an exit before it answers.
+            let _removed = container.status();
+        }
+        Ok(())
+    }
+
+    /// The record of the main container, if the task has companions and this run is still its present one.
+    fn main(&self) -> Option<State> {
+        let shim = self.shim?;
+        recorded(&self.life.machine, &self.id).filter(|state| state.shim == shim)
+    }
+
+    fn tell(&self, event: Event) {
+        Handle::current().block_on(self.life.node.happened(&self.id, event));
+    }
+}

@@ -1,0 +1,91 @@
+//! Tasks with several containers.
+//!
+//! The first container that is no init container is the *main* container. All others are its *companions*: they share its network,
+//! and the task's volumes. Init containers run first, one after the other, each to its end.
+
+use crate::assignment::TaskAssignment;
+use crate::spec::{Container, Port, Template, VolumeMount};
+use crate::task::Exit;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most containers one task may have.
+pub const CONTAINERS_MAX: usize = 16;
+
+/// What a node says of one of several containers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerStatus {
+    /// The container's name.
+    pub name: String,
+    /// Whether its program runs.
+    pub running: bool,
+    /// Whether it runs and can serve.
+    pub ready: bool,
+    /// How it last ended.
+    pub last_exit: Option<Exit>,
+}
+
+impl Template {
+    /// All containers but the main one.
+    pub fn companions(&self) -> impl Iterator<Item = &Container> {
+        self.containers.iter().filter(|container| container.name != self.container().name)
+    }
+
+    /// The images of all containers.
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        self.containers.iter().map(|container| container.image.as_str())
+    }
+
+    /// The ports of all containers.
+    pub fn ports(&self) -> impl Iterator<Item = &Port> {
+        self.containers.iter().flat_map(|container| &container.ports)
+    }
+
+    /// The task's volumes. A volume that several containers mount comes once.
+    pub fn volumes(&self) -> impl Iterator<Item = &VolumeMount> {
+        let mut seen = BTreeSet::new();
+        self.containers
+            .iter()
+            .flat_map(|container| &container.volumes)
+            .filter(move |volume| seen.insert(&volume.name))
+    }
+
+    /// The ports of all containers, each with its path in the manifest.
+    pub fn port_fields(&self) -> impl Iterator<Item = (String, &Port)> {
+        self.fields("ports", |container| &container.ports)
+    }
+
+    /// The mounts of volumes in all containers, each with its path in the manifest.
+    pub fn volume_fields(&self) -> impl Iterator<Item = (String, &VolumeMount)> {
+        self.fields("volumes", |container| &container.volumes)
+    }
+
+    fn fields<'a, T: 'a>(
+        &'a self,
+        name: &'static str,
+        list: fn(&Container) -> &[T],
+    ) -> impl Iterator<Item = (String, &'a T)> {
+        self.containers.iter().enumerate().flat_map(move |(c, container)| {
+            list(container)
+                .iter()
+                .enumerate()
+                .map(move |(i, item)| (format!("spec.template.containers[{c}].{name}[{i}]"), item))
+        })
+    }
+}
+
+impl TaskAssignment {
+    /// The task as if it had only this container of its template.
+    #[must_use]
+    pub fn with_only(&self, container: &Container) -> TaskAssignment {
+        let is_main = container.name == self.template.container().name;
+        let image = if is_main { self.image.as_ref() } else { self.companion_images.get(&container.name) };
+        let template = Template { containers: vec![container.clone()], ..Template::clone(&self.template) };
+        TaskAssignment {
+            template: template.into(),
+            image: image.cloned(),
+            companion_images: BTreeMap::new(),
+            ..self.clone()
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Checks that the containers of a task fit together.
+
+use super::Findings;
+use crate::health::Health;
+use crate::several::CONTAINERS_MAX;
+use crate::spec::{Container, Template, VolumeMount};
+
+/// The longest name of one of several containers. It becomes a part of the names of directories.
+const NAME_MAX: usize = 40;
+
+pub(super) fn check_containers(found: &mut Findings, template: &Template) {
+    let (all, field) = (&template.containers, "spec.template.containers");
+    found.check(
+        all.len() <= CONTAINERS_MAX,
+        field,
+        format!("{} containers are more than {CONTAINERS_MAX}", all.len()),
+    );
+    found.check(all.iter().any(|container| !container.init), field, "needs a container without `init: true`");
+    for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX).filter(|_| all.len() > 1) {
+        let path = format!("{field}[{i}]");
+        found.check(
+            container.name.len() <= NAME_MAX,
+            format!("{path}.name"),
+            format!("use at most {NAME_MAX} characters in a task with several containers"),
+        );
+        if container.init {
+            check_init(found, &path, container);
+        }
+        all[..i].iter().for_each(|earlier| check_pair(found, &path, container, earlier));
+    }
+}
+
+fn check_init(found: &mut Findings, path: &str, container: &Container) {
+    let has_probe = matches!(container.health, Some(Health::Probe(_)));
+    for (field, is_set) in
+        [("health", has_probe), ("live", container.live.is_some()), ("ports", !container.ports.is_empty())]
+    {
+        found.check(
+            !is_set,
+            format!("{path}.{field}"),
+            "an init container has ended before the task serves: leave this out",
+        );
+    }
+}
+
+fn check_pair(found: &mut Findings, path: &str, container: &Container, earlier: &Container) {
+    let other = &earlier.name;
+    found.check(container.name != *other, format!("{path}.name"), format!("{other:?} is listed twice"));
+    for (i, port) in container.ports.iter().enumerate() {
+        let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
+        let problem = format!("container {other} has this port, too, and the containers share one network");
+        found.check(
+            theirs.clone().all(|theirs| theirs.port != port.port),
+            format!("{path}.ports[{i}].port"),
+            &problem,
+        );
+        let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
+        found.check(is_free, format!("{path}.ports[{i}].publish"), problem);
+    }
+    let settings = |volume: &VolumeMount| (volume.size, volume.copies, volume.copy_every);
+    for (i, volume) in container.volumes.iter().enumerate() {
+        let agrees = earlier
+            .volumes
+            .iter()
+            .all(|theirs| theirs.name != volume.name || settings(theirs) == settings(volume));
+        let problem = format!(
+            "container {other} mounts the same volume: write the same size, copies and copyEvery in both"
+        );
+        found.check(agrees, format!("{path}.volumes[{i}]"), problem);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn check(first: Value, second: Value, expected: &[&str]) {
+        let container = |(name, mut more): (&str, Value)| {
+            more["image"] = "redis:7".into();
+            more.as_object_mut().unwrap().entry("name").or_insert(name.into());
+            more
+        };
+        let containers = [("one", first), ("two", second)].map(container);
+        let mut found = Findings::default();
+        check_containers(&mut found, &serde_json::from_value(json!({"containers": containers})).unwrap());
+        let fields: Vec<_> =
+            found.0.iter().map(|one| one.field.trim_start_matches("spec.template.")).collect();
+        assert_eq!(fields, expected);
+    }
+
+    #[test]
+    fn containers_must_fit_together() {
+        let port = |port: u16, publish: u16| json!({"ports": [{"port": port, "publish": publish}]});
+        let volume = |size: &str| json!({"volumes": [{"name": "data", "mountPath": "/data", "size": size}]});
+        check(json!({"init": true}), json!({}), &[]);
+        check(json!({"init": true}), json!({"init": true}), &["containers"]);
+        check(json!({"init": true, "ports": [{"port": 80}]}), json!({}), &["containers[0].ports"]);
+        check(json!({}), json!({"name": "one"}), &["containers[1].name"]);
+        check(port(80, 8080), port(81, 8081), &[]);
+        check(port(80, 8080), port(80, 8081), &["containers[1].ports[0].port"]);
+        check(port(80, 8080), port(81, 8080), &["containers[1].ports[0].publish"]);
+        check(volume("1Gi"), volume("1Gi"), &[]);
+        check(volume("1Gi"), volume("2Gi"), &["containers[1].volumes[0]"]);
+    }
+}

@@ -1,0 +1,239 @@
+//! Tasks with several containers: what they share, how they end, and that they move as one.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::faults::{Action, Point};
+use dray_e2e::stage::Stage;
+use dray_e2e::wait;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const TWO: Size = Size { schedulers: 1, nodes: 2 };
+const SOON: Duration = Duration::from_secs(60);
+
+/// A busybox container that runs a script, with further fields.
+fn script(name: &str, script: &str, mut fields: Value) -> Value {
+    fields["name"] = name.into();
+    fields["image"] = "busybox:1".into();
+    fields["command"] = json!(["/bin/sh", "-c", script]);
+    fields
+}
+
+fn apply(cluster: &Cluster, name: &str, restart: &str, mut template: Value) -> Result<()> {
+    template["restart"] = json!({"mode": restart, "backoff": "100ms"});
+    template["stopGrace"] = "200ms".into();
+    let spec = json!({"kind": "service", "replicas": 1, "template": template});
+    cluster.apply(
+        &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec})
+            .to_string(),
+    )
+}
+
+fn exec(cluster: &Cluster, task: &str, container: &str, script: &str) -> Result<String> {
+    Ok(cluster.ctl(&["exec", "-c", container, task, "--", "/bin/sh", "-c", script])?.trim().to_owned())
+}
+
+/// The node of a task, and the other node.
+fn nodes(cluster: &Cluster, task: &str) -> Result<(String, String)> {
+    let here = cluster.task(task)?.node;
+    let other = cluster.node_names().into_iter().find(|node| *node != here).context("another node")?;
+    Ok((here, other))
+}
+
+/// Waits until `get` shows these names, states and last exit codes of the containers.
+fn shows(cluster: &Cluster, task: &str, expected: &Value) -> Result<()> {
+    wait::settled(&format!("the containers of {task}"), SOON, || {
+        let task: Value = serde_json::from_str(&cluster.ctl(&["get", "task", task, "-o", "json"])?)?;
+        let containers = task["containers"].as_array().into_iter().flatten();
+        let shown: Value =
+            containers.map(|one| json!([one["name"], one["state"], one["lastExit"]["code"]])).collect();
+        ensure!(shown == *expected, "{task}");
+        Ok(())
+    })
+}
+
+/// Waits until a container has printed another line. All lines must end with their own numbers.
+fn counts_on(cluster: &Cluster, task: &str, container: &str) -> Result<()> {
+    let log = || cluster.ctl(&["logs", task, "-c", container]);
+    let before = wait::until("the log", SOON, || log().map(Some))?;
+    let now = wait::until("another line", SOON, || Ok(Some(log()?).filter(|now| *now != before)))?;
+    ensure!(now.lines().zip(1..).all(|(line, number)| line.ends_with(&format!(" {number}"))), "{now}");
+    Ok(())
+}
+
+/// Moves a task while an agent is killed at a step. Returns the migration's last phase.
+fn move_with_crash(cluster: &Cluster, task: &str, point: Point) -> Result<String> {
+    let (source, target) = nodes(cluster, task)?;
+    let node = if point.is_sources() { &source } else { &target };
+    let failpoint = cluster.failpoint(node, point, Action::Pause)?;
+    let migration = cluster.migrate(task, &target)?;
+    failpoint.reached()?;
+    ensure!(!cluster.runs_on(task)?.contains(&source), "a container isn't frozen");
+    cluster.kill(node)?;
+    drop(failpoint);
+    cluster.up()?;
+    Ok(cluster.migration_over(&migration)?.phase)
+}
+
+#[test]
+fn nginx_and_the_writer_of_its_pages_move_together_under_a_client() -> Result<()> {
+    with("site", TWO, |cluster| {
+        cluster.import("busybox")?;
+        cluster.import("nginx")?;
+        cluster.apply(include_str!("../../../../examples/site.yaml"))?;
+        let stage = Stage::beside(cluster, "site-0", "busybox")?;
+        stage.answers("wget -q -O - http://site/")?;
+        // All requests go over one connection.
+        let client = stage.client(&format!(
+            r"ask() {{ printf 'GET %s HTTP/1.1\r\nHost: site\r\nConnection: %s\r\n\r\n' $1 $2; }}
+            (while [ ! -e /tmp/stop ]; do ask / keep-alive; sleep 0.1; done; ask /status close) | nc {} 80 | grep -v '^[A-Za-z-]*: '",
+            stage.ip()?
+        ))?;
+        let moved = cluster.moved("site-0", &nodes(cluster, "site-0")?.1)?;
+        println!("frozen for {} ms", moved.freeze_us / 1000);
+        for (point, phase) in [(Point::SourceFrozen, "aborted"), (Point::TargetCommitted, "cleaned")] {
+            ensure!(move_with_crash(cluster, "site-0", point)? == phase, "{:?}", cluster.migrations()?);
+            counts_on(cluster, "site-0", "writer")?;
+        }
+        let said = client.end()?;
+        let pages: Vec<u32> = said.lines().filter_map(|line| line.parse().ok()).collect();
+        ensure!(pages.is_sorted() && pages.first() < pages.last(), "{said}");
+        ensure!(
+            said.matches("HTTP/1.1").count() == pages.len() + 1 && said.contains("Active connections"),
+            "{said}"
+        );
+
+        shows(
+            cluster,
+            "site-0",
+            &json!([["setup", "exited", 0], ["nginx", "running", null], ["writer", "running", null]]),
+        )?;
+        ensure!(cluster.ctl(&["logs", "site-0", "-c", "setup"])? == "the first page is there\n");
+        ensure!(cluster.ctl(&["describe", "task", "site-0"])?.contains("setup (init)"));
+        let unknown = cluster.ctl_refused(&["logs", "site-0", "-c", "nope"], b"")?;
+        ensure!(unknown.contains("it has setup, nginx, writer"), "{unknown}");
+        exec(
+            cluster,
+            "site-0",
+            "writer",
+            "wget -q -O - http://127.0.0.1/ && ! pidof nginx && ! test -e /etc/nginx",
+        )?;
+        for (container, mib) in [("nginx", 128), ("writer", 32)] {
+            let limit = "cd /sys/fs/cgroup; cat memory.max 2>/dev/null || cat memory/memory.limit_in_bytes";
+            ensure!(exec(cluster, "site-0", container, limit)? == (mib << 20).to_string());
+        }
+
+        cluster.ctl(&["checkpoint", "create", "site-0", "--name", "both"])?;
+        cluster.ctl(&["checkpoint", "restore", "both", "--wait"])?;
+        counts_on(cluster, "site-0", "writer")?;
+        ensure!(
+            stage.answers("wget -q -O - http://site/")?.trim().parse::<u32>().ok() >= pages.last().copied()
+        );
+        cluster.ctl(&["delete", "workload", "site"]).map(drop)
+    })
+}
+
+#[test]
+fn containers_that_share_processes_and_a_full_connection_move() -> Result<()> {
+    with("pair", TWO, |cluster| {
+        cluster.import("busybox")?;
+        // The reader is slow, so both ends of the connection are full. It prints the number of each block that is right.
+        let reads = "sleep 9999 | nc -l -p 7000 | while :; do n=$((n + 1)); \
+            [ $(dd bs=65536 count=1 iflag=fullblock 2>/dev/null | tr -d ' ') = $n ] || exit 9; echo block $n; sleep 0.1; done";
+        let sends = "(sleep 9999 &); until netstat -ltn | grep -q 7000; do sleep 0.1; done; \
+            while n=$((n + 1)); printf %65536d $n; do :; done | nc 127.0.0.1 7000; exit 8";
+        let containers = [
+            script("sender", sends, json!({})),
+            script("reader", reads, json!({})),
+            script("once", "echo done", json!({})),
+        ];
+        apply(cluster, "pair", "never", json!({"shareProcesses": true, "containers": containers}))?;
+        let running =
+            json!([["sender", "running", null], ["reader", "running", null], ["once", "exited", 0]]);
+        shows(cluster, "pair-0", &running)?;
+        counts_on(cluster, "pair-0", "reader")?;
+        let processes = exec(cluster, "pair-0", "sender", "pidof nc")?;
+        ensure!(processes.split(' ').count() == 2, "{processes}");
+        for (number, mode) in (1..).zip(["auto", "postcopy", "stopcopy"]) {
+            cluster.ctl(&["migrate", "pair-0", "--mode", mode])?;
+            let moved = cluster.migration_over(&format!("m-{number}"))?;
+            ensure!(moved.phase == "cleaned", "{mode}: {}", moved.failure);
+            counts_on(cluster, "pair-0", "reader")?;
+            ensure!(exec(cluster, "pair-0", "reader", "pidof nc")? == processes, "after {mode}");
+        }
+        // The reader alone wouldn't notice a reset before it has read all that it had got.
+        ensure!(exec(cluster, "pair-0", "reader", "netstat -tn | grep -c ESTABLISHED")? == "2");
+        shows(cluster, "pair-0", &running)?;
+        cluster.ctl(&["delete", "workload", "pair"]).map(drop)
+    })
+}
+
+#[test]
+fn each_container_has_its_own_health_and_exit() -> Result<()> {
+    with("ends", TWO, |cluster| {
+        cluster.import("busybox")?;
+        let says = |task: &str, phase: &str, message: &str| {
+            wait::until(message, SOON, || {
+                let task = cluster.task(task)?;
+                ensure!(task.phase == phase && task.message.starts_with(message), "{task:?}");
+                Ok(Some(task))
+            })
+        };
+        let waits = script("main", "sleep 9999", json!({}));
+        apply(
+            cluster,
+            "early",
+            "never",
+            json!({"containers": [script("setup", "exit 3", json!({"init": true})), waits]}),
+        )?;
+        apply(cluster, "late", "never", json!({"containers": [waits, script("side", "exit 4", json!({}))]}))?;
+        apply(
+            cluster,
+            "done",
+            "never",
+            json!({"shareProcesses": true, "containers": [script("work", "true", json!({})), waits]}),
+        )?;
+
+        // The init container brings the main container's program.
+        let volumes = json!([{"name": "tools", "mountPath": "/tools", "size": "16Mi"}]);
+        let brings = r"cd /tools; rm -f pipe; mkfifo pipe; printf '#!/bin/sh\nsleep 9999 3<>/tools/pipe' >run; chmod +x run";
+        let health = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "every": "1s", "timeout": "1s", "starting": "1h", "failures": 30});
+        let side = "exec 3<>/tools/pipe; until [ -e /tmp/end ]; do sleep 0.2; done; echo bye; exit 5";
+        let containers = [
+            script("setup", brings, json!({"init": true, "volumes": volumes})),
+            json!({"name": "main", "image": "busybox:1", "command": ["/tools/run"], "volumes": volumes}),
+            script("side", side, json!({"health": health, "volumes": volumes})),
+        ];
+        apply(cluster, "duo", "always", json!({"containers": containers}))?;
+        let task = says("duo-0", "running", "container side: readiness: `test")?;
+        cluster.restart(&task.node)?;
+        wait::settled("it to be ready", SOON, || {
+            exec(cluster, "duo-0", "side", "touch /tmp/well")?;
+            ensure!(cluster.task("duo-0")?.ready);
+            Ok(())
+        })?;
+        let refused =
+            cluster.migration_over(&cluster.migrate("duo-0", &nodes(cluster, "duo-0")?.1)?)?.failure;
+        ensure!(refused.contains("two containers have /tools/pipe open"), "{refused}");
+        // The command may be killed with its container.
+        cluster.ctl_output(&["exec", "-c", "side", "duo-0", "touch", "/tmp/end"], b"")?;
+        shows(
+            cluster,
+            "duo-0",
+            &json!([["setup", "exited", 0], ["main", "running", 137], ["side", "running", 5]]),
+        )?;
+        ensure!(cluster.ctl(&["logs", "duo-0", "-c", "side", "--previous"])? == "bye\n");
+
+        for (task, message, code) in [
+            ("early-0", "container setup: exited with code 3", 3),
+            ("late-0", "container side: exited with code 4", 4),
+            ("done-0", "", 0),
+        ] {
+            ensure!(says(task, "exited", message)?.last_exit.is_some_and(|exit| exit.code == code), "{task}");
+            ensure!(cluster.processes_of(task)?.is_empty(), "{task} still has processes");
+        }
+        ["early", "late", "done", "duo"]
+            .iter()
+            .try_for_each(|name| cluster.ctl(&["delete", "workload", name]).map(drop))
+    })
+}
