@@ -133,10 +133,12 @@ machine() {
 
 # Finishes the image called $1 with the execution defaults $2 (a JSON object) and moves it to $3.
 finish_image() {
-    local name=$1 config=$2 tar=$3 ids digest annotation
+    local name=$1 config=$2 tar=$3 ids history digest annotation
     ids=$(joined "${diff_ids[@]/%/\"}")
-    digest=$(printf '{"architecture":"%s","os":"linux","config":%s,"rootfs":{"type":"layers","diff_ids":[%s]}}' \
-        "$(machine)" "$config" "${ids//sha256:/\"sha256:}" | add_blob)
+    # buildah builds on an image only if its history has an entry for each layer.
+    history=$(joined "${diff_ids[@]/*/'{"created":"1970-01-01T00:00:00Z"}'}")
+    digest=$(printf '{"architecture":"%s","os":"linux","config":%s,"history":[%s],"rootfs":{"type":"layers","diff_ids":[%s]}}' \
+        "$(machine)" "$config" "$history" "${ids//sha256:/\"sha256:}" | add_blob)
     digest=$(printf '{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":%s,"layers":[%s]}' \
         "$(descriptor application/vnd.oci.image.config.v1+json "$digest")" "$(joined "${layers[@]}")" | add_blob)
     annotation=$(printf ',"annotations":{"org.opencontainers.image.ref.name":"%s"}' "$name")
