@@ -63,8 +63,8 @@ pub(super) fn answer_host(catalog: &Catalog, asker: Ipv4Addr, meaning: &str, kin
     let addresses = match (meaning.parse(), service(catalog, meaning)) {
         (Ok(address), _) => Some(vec![address]),
         (_, Some(own)) if own.tasks.values().any(|task| task.ip == asker) => Some(vec![asker]),
-        (_, Some(other)) if other.ready().next().is_none() && !other.tasks.is_empty() => {
-            Some(other.tasks.values().map(|task| task.ip).collect())
+        (_, Some(other)) if other.ready().next().is_none() && other.tasks.values().any(|task| !task.gone) => {
+            Some(other.tasks.values().filter(|task| !task.gone).map(|task| task.ip).collect())
         }
         _ => find(catalog, meaning),
     };

@@ -30,8 +30,8 @@ use tokio::time::{sleep, timeout};
 const GUARD_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often it is looked whether the kernel still has the rules.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long a task that is about to end waits for the schedulers to say so, and then for all nodes to have heard it.
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a task that is about to start or to end waits for the schedulers to say so, and then for all nodes to have heard it.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 const HEARD_EVERYWHERE: Duration = Duration::from_millis(200);
 
 /// What the packet filter knows.
@@ -64,6 +64,9 @@ impl Reach {
 
     /// Waits until the packet filter knows an instance. Without a packet filter only tasks run that anybody may reach.
     pub(crate) async fn guarded(&self, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
+        if !task.network.hosts.is_empty() {
+            self.introduced(&id.task).await;
+        }
         let mut guarded = self.guarded.subscribe();
         let name = id.to_string();
         let knows = |guarded: &Guarded| guarded.failure.is_some() || guarded.instances.contains(&name);
@@ -75,6 +78,20 @@ impl Reach {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Gives the nodes time to hear of a new task. A task with `hosts` may call other workloads as its first step: this node must know
+    /// their names by then, and their nodes must let the task in.
+    async fn introduced(&self, task: &TaskId) {
+        let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
+        let mut known = self.catalog.watch();
+        // Without a scheduler nobody hears of it.
+        let _ = timeout(
+            CATALOG_TIMEOUT,
+            known.wait_for(|catalog| catalog.services.get(&task.workload).is_some_and(has_task)),
+        )
+        .await;
+        sleep(HEARD_EVERYWHERE).await;
     }
 
     /// Waits until no node sends anybody to a task that is about to end, if another one can serve instead.
@@ -90,7 +107,7 @@ impl Reach {
             return;
         }
         // Without a scheduler nobody hears of it.
-        let _ = timeout(RETIRE_TIMEOUT, known.wait_for(|catalog| member(catalog) != Some(true))).await;
+        let _ = timeout(CATALOG_TIMEOUT, known.wait_for(|catalog| member(catalog) != Some(true))).await;
         sleep(HEARD_EVERYWHERE).await;
     }
 
