@@ -1,8 +1,8 @@
 //! The command line: all commands of `clusterctl` and their help.
 
 use crate::cmd::{
-    apply, checkpoint, cluster, completion, cordon, debug, delete, describe, drain, exec, explain, get,
-    image, local, logs, migrate, port_forward, proxy, rebalance, restart, rollout, run, scale, secret,
+    apply, checkpoint, cluster, completion, convert, cordon, debug, delete, describe, drain, exec, explain,
+    get, image, local, logs, migrate, port_forward, proxy, rebalance, restart, rollout, run, scale, secret,
     version, volume,
 };
 use crate::connection::Connection;
@@ -41,10 +41,12 @@ pub(crate) struct Cli {
 /// All commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create or update workloads from manifests
+    /// Create or update workloads from manifests or Compose files
     Apply(apply::Args),
     /// Show what applying manifests would change
     Diff(apply::DiffArgs),
+    /// Print the manifests that Compose files become
+    Convert(convert::Args),
     /// Print a manifest with every field, its default and its range
     Explain(explain::Args),
     /// List objects of one kind: workloads, tasks, nodes and others
@@ -174,6 +176,7 @@ mod tests {
         "rebalance",
         "rebalance --moves 3 --dry-run -o json",
         "explain",
+        "convert -p shop --profile a --env-file b -o json",
         "image import redis.tar --name redis:7",
         "image list -o json",
         "checkpoint create redis-0",

@@ -3,14 +3,16 @@
 //! `apply` reads all manifests and checks them, then lets a scheduler check them.
 //! It changes something only if all of them are right.
 
+use super::project::{self, Building};
 use super::waiting::{Wanted, until_ready};
 use super::{dry_suffix, request_id, secret, style};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Refusal};
-use crate::manifest::{self, Document, Manifests, Problem, Problems, SecretDocument, Status};
+use crate::manifest::{self, ComposeArgs, Document, Manifests, Problem, Problems, SecretDocument, Status};
 use crate::object::Object;
 use crate::output::{Format, Out, diff, word};
+use dray_compose::Project;
 use dray_proto::status::details;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutMode};
@@ -23,6 +25,7 @@ Examples:
   clusterctl apply -f manifests/ --wait --timeout 2m     apply all files of a directory
   clusterctl apply -f redis.yaml --dry-run --diff        show what would change
   cat *.yaml | clusterctl apply -f -                     read standard input
+  clusterctl apply -f compose.yaml --profile backup      run a Compose project (docs/compose.md)
 
 If one manifest is wrong, nothing is changed. `clusterctl explain` prints all fields of a manifest.";
 
@@ -30,7 +33,7 @@ If one manifest is wrong, nothing is changed. `clusterctl explain` prints all fi
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A manifest, a directory with manifests (*.yaml, *.yml, *.json), or - for standard input
+    /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
     files: Vec<String>,
     /// Check everything, change nothing
@@ -45,6 +48,11 @@ pub(crate) struct Args {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
+    #[command(flatten)]
+    compose: ComposeArgs,
+    /// Build the project's images even if the cluster has them
+    #[arg(long, help_heading = "Compose files")]
+    build: bool,
 }
 
 const DIFF_EXAMPLES: &str = "\
@@ -57,15 +65,29 @@ Exit codes: 0 nothing would change, 1 something would change, 2 failure.";
 #[derive(Debug, clap::Args)]
 #[command(after_help = DIFF_EXAMPLES)]
 pub(crate) struct DiffArgs {
-    /// A manifest, a directory with manifests (*.yaml, *.yml, *.json), or - for standard input
+    /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
     files: Vec<String>,
+    #[command(flatten)]
+    compose: ComposeArgs,
+}
+
+impl Args {
+    fn building(&self) -> Building {
+        match (self.dry_run, self.build) {
+            (true, _) => Building::Nothing,
+            (false, true) => Building::All,
+            (false, false) => Building::Missing,
+        }
+    }
 }
 
 /// Runs `apply`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let Manifests { workloads: documents, secrets } = manifest::load(&args.files)?;
+    let mut manifests = manifest::load(&args.files, &args.compose)?;
     let client = Client::new(connection)?;
+    project::prepare(&client, &mut manifests, args.building(), out).await?;
+    let Manifests { workloads: documents, secrets, project } = manifests;
     let mut responses = Vec::new();
     // One document alone is checked and applied by the same request.
     if args.dry_run || documents.len() + secrets.len() > 1 {
@@ -77,7 +99,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
             report(args, response, out)?;
         }
     } else {
-        responses = apply(args, &client, &documents, out).await?;
+        responses = apply(args, &client, &documents, project.as_ref(), out).await?;
     }
     if !args.output.is_for_people() {
         objects.extend(responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload));
@@ -109,10 +131,12 @@ pub(crate) async fn diff(
 
 /// Prints the changes that manifests would make. Returns whether there are any.
 async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> anyhow::Result<bool> {
-    let Manifests { workloads: mut documents, secrets } = manifest::load(&args.files)?;
+    let mut manifests = manifest::load(&args.files, &args.compose)?;
+    let client = Client::new(connection)?;
+    project::prepare(&client, &mut manifests, Building::Nothing, out).await?;
+    let Manifests { workloads: mut documents, secrets, .. } = manifests;
     // Also a manifest that is out of date can be compared.
     documents.iter_mut().for_each(|document| document.status = Status::default());
-    let client = Client::new(connection)?;
     let responses = check(&client, &documents, &secrets).await?;
     let mut differs = false;
     for document in &secrets {
@@ -179,12 +203,21 @@ async fn apply(
     args: &Args,
     client: &Client,
     documents: &[Document],
+    project: Option<&Project>,
     out: &mut Out,
 ) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
     let mut responses = Vec::new();
     for document in documents {
-        let response = send(client, request(document)).await.map_err(|error| explained(document, error))?;
+        let service = project.and_then(|project| project.workload(&document.manifest.metadata.name));
+        if let Some(service) = service {
+            project::wait_for_needs(client, service, &responses, out).await?;
+        }
+        let mut response =
+            send(client, request(document)).await.map_err(|error| explained(document, error))?;
         report(args, &response, out)?;
+        if service.is_some() {
+            project::retry_failed(client, &mut response, out).await?;
+        }
         responses.push(response);
     }
     Ok(responses)
@@ -256,7 +289,7 @@ fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Out) -> anyho
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} {}{dry}", word::change(response.change())))?;
     }
-    for warning in &response.warnings {
+    for warning in response.warnings.iter().filter(|warning| !project::is_expected(warning, response)) {
         out.warning(format_args!("workload/{name}: {warning}"));
     }
     Ok(())

@@ -1,10 +1,10 @@
 //! `delete`: deletes objects of any kind that users may delete.
 
-use super::{dry_suffix, request_id, within};
+use super::{dry_suffix, project, request_id, within};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Usage};
-use crate::manifest;
+use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, Deletion, Kind, Target};
 use crate::output::Out;
 use crate::output::progress::Waiting;
@@ -23,6 +23,7 @@ Examples:
   clusterctl delete redis --volumes                     delete the data, too
   clusterctl delete redis web --wait
   clusterctl delete -f redis.yaml --ignore-not-found    delete the workloads of a manifest
+  clusterctl delete -f compose.yaml --volumes           delete a Compose project with its data
   clusterctl delete volume redis-0/data                 delete the data of a task that is gone
   clusterctl delete checkpoint redis-0-7
   clusterctl delete node node-3                         forget a machine that won't come back
@@ -39,7 +40,7 @@ pub(crate) struct Args {
     /// The workloads; or another kind of object, and names
     #[arg(required_unless_present = "files", conflicts_with = "files", value_name = "[KIND] NAME")]
     target: Vec<String>,
-    /// Delete the workloads, secrets and configurations of these manifests
+    /// Delete the workloads, secrets and configurations of these manifests or Compose files
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
     /// Wait until the deleted objects no longer exist
@@ -57,17 +58,26 @@ pub(crate) struct Args {
     /// Delete the workloads' volumes, too. Without this flag they are kept, and a workload of the same name finds them
     #[arg(long)]
     volumes: bool,
+    #[command(flatten)]
+    compose: ComposeArgs,
 }
 
 /// Runs `delete`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let (target, secrets) = targets(args)?;
+    let manifests =
+        (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
+    let (target, secrets) = targets(args, manifests.as_ref())?;
     let client = Client::new(connection)?;
+    let project = manifests.and_then(|manifests| manifests.project);
+    if let Some(project) = &project {
+        project::check_owner(&client, project, out).await?;
+    }
     let how = How {
         dry_run: args.dry_run,
         force: args.force,
         volumes: args.volumes,
-        ignore_not_found: args.ignore_not_found,
+        // A project may have been applied only in part.
+        ignore_not_found: args.ignore_not_found || project.is_some(),
     };
     let (deleted, mut code) = all(&client, &target, how, out).await?;
     for SecretId { kind, name } in secrets {
@@ -156,12 +166,15 @@ pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Resul
 }
 
 /// What to delete first, and the secrets of the manifests.
-fn targets(args: &Args) -> anyhow::Result<(Target, Vec<SecretId>)> {
-    if !args.files.is_empty() {
-        let documents = manifest::load(&args.files)?;
-        let names = documents.workloads.into_iter().map(|document| document.manifest.metadata.name).collect();
-        let secrets = documents.secrets.into_iter().map(|secret| secret.id).collect();
+fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(Target, Vec<SecretId>)> {
+    if let Some(documents) = manifests {
+        let names =
+            documents.workloads.iter().map(|document| document.manifest.metadata.name.clone()).collect();
+        let secrets = documents.secrets.iter().map(|secret| secret.id.clone()).collect();
         return Ok((Target { kind: Kind::Workload, names }, secrets));
+    }
+    if args.compose != ComposeArgs::default() {
+        return Err(Usage("--project-name, --profile and --env-file need -f".into()).into());
     }
     let target = Target::parse_of(Kind::Workload, &args.target)?;
     if args.force && target.kind != Kind::Node {

@@ -7,6 +7,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod cluster;
 pub(crate) mod completion;
 mod connections;
+pub(crate) mod convert;
 pub(crate) mod cordon;
 pub(crate) mod debug;
 pub(crate) mod delete;
@@ -22,6 +23,7 @@ pub(crate) mod logs;
 pub(crate) mod migrate;
 mod pieces;
 pub(crate) mod port_forward;
+mod project;
 pub(crate) mod proxy;
 pub(crate) mod rebalance;
 pub(crate) mod restart;
@@ -52,6 +54,7 @@ pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
     match cli.command {
         Command::Apply(args) => apply::run(&args, connection, out).await,
         Command::Diff(args) => apply::diff(&args, connection, out).await,
+        Command::Convert(args) => convert::run(&args, out),
         Command::Explain(_) => explain::run(out),
         Command::Get(args) => get::run(&args, &Client::new(connection)?, out).await,
         Command::Describe(args) => describe::run(&args, &Client::new(connection)?, out).await,

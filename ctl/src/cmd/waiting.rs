@@ -92,6 +92,17 @@ impl Wanted {
         complete && !self.is_updated(seen)
     }
 
+    fn has_started(&self, seen: &Seen) -> bool {
+        let mine = seen
+            .tasks
+            .values()
+            .filter(|task| task.workload == self.workload && task.revision >= self.revision);
+        let started = mine.filter(|task| {
+            matches!(task.phase(), TaskPhase::Running | TaskPhase::Backoff | TaskPhase::Exited)
+        });
+        started.count() >= self.wanted(seen) as usize
+    }
+
     /// The run that this revision is. A schedule begins its runs by itself.
     fn run<'a>(&self, workload: &'a Workload) -> Option<&'a Run> {
         workload.runs.iter().find(|run| run.number == self.revision)
@@ -183,6 +194,8 @@ impl Wanted {
         }
         let ends = |task: &&Task| {
             task.workload == self.workload
+                // A task of an earlier revision will be replaced.
+                && task.revision >= self.revision
                 && task.phase() == TaskPhase::Backoff
                 && task.restarts >= RESTARTS_MAX
         };
@@ -251,10 +264,25 @@ fn quoted(said: &str) -> String {
 /// # Errors
 /// Fails at once if that won't happen: a task has ended, the revision has failed, or another one has replaced it.
 pub(super) async fn until_ready(client: &Client, wanted: Vec<Wanted>, out: &mut Out) -> anyhow::Result<()> {
-    within(client, "waiting for the tasks", out, async |out| watch(client, wanted, out).await).await
+    within(client, "waiting for the tasks", out, async |out| watch(client, wanted, |_, _| false, out).await)
+        .await
 }
 
-async fn watch(client: &Client, wanted: Vec<Wanted>, out: &mut Out) -> anyhow::Result<()> {
+/// Waits until all tasks of a workload were started, whether they are ready or not, and whether they still run or not.
+pub(super) async fn until_started(client: &Client, wanted: Wanted, out: &mut Out) -> anyhow::Result<()> {
+    within(client, "waiting for the tasks", out, async |out| {
+        watch(client, vec![wanted], Wanted::has_started, out).await
+    })
+    .await
+}
+
+/// Waits until the workloads are ready, or until `is_enough` holds for all of them.
+async fn watch(
+    client: &Client,
+    wanted: Vec<Wanted>,
+    is_enough: fn(&Wanted, &Seen) -> bool,
+    out: &mut Out,
+) -> anyhow::Result<()> {
     let names: Vec<String> = wanted.iter().map(|wanted| wanted.workload.clone()).collect();
     let mut tasks = Watch::of_workloads(client, Kind::Task, names.clone()).await?;
     let mut workloads = Watch::of_workloads(client, Kind::Workload, names).await?;
@@ -270,6 +298,9 @@ async fn watch(client: &Client, wanted: Vec<Wanted>, out: &mut Out) -> anyhow::R
         }
         if seen.synced != (true, true) {
             continue;
+        }
+        if wanted.iter().all(|wanted| is_enough(wanted, &seen)) {
+            return Ok(());
         }
         let waited = began.elapsed();
         let why = |wanted: &Wanted| wanted.is_lost(&seen).or_else(|| wanted.is_broken(&seen, waited));
@@ -450,6 +481,8 @@ mod tests {
         assert!(why(&seen(TaskPhase::Backoff, 4), 30).unwrap().contains("ends whenever it is started"));
         assert!(why(&seen(TaskPhase::Pending, 0), 600).unwrap().contains("within 10m"));
         assert_eq!(why(&seen(TaskPhase::Running, 0), 600), None);
+        let mended = Wanted { revision: 2, ..wanted.clone() };
+        assert_eq!(mended.is_broken(&seen(TaskPhase::Backoff, 4), Duration::ZERO), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! source (bytes, limits) -> index (where each field is) -> parse (types) -> check (meaning)
 //! ```
 
+mod compose;
 mod health;
 mod index;
 mod parse;
@@ -18,6 +19,7 @@ mod spec;
 mod suggest;
 mod types;
 
+pub(crate) use compose::ComposeArgs;
 pub(crate) use parse::Status;
 pub(crate) use problem::{Problem, Problems};
 pub(crate) use secret::SecretDocument;
@@ -56,15 +58,20 @@ pub(crate) struct Manifests {
     pub(crate) workloads: Vec<Document>,
     /// The secrets and configurations.
     pub(crate) secrets: Vec<SecretDocument>,
+    /// The Compose project from which documents were made.
+    pub(crate) project: Option<dray_compose::Project>,
 }
 
-/// Reads and checks all manifests that `-f` names.
-pub(crate) fn load(files: &[String]) -> Result<Manifests, Problems> {
+/// Reads and checks all manifests and Compose files that `-f` names.
+pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, Problems> {
     let (sources, mut problems) = source::read(files);
     let mut all = Manifests::default();
+    let (compose_files, sources): (Vec<_>, Vec<_>) =
+        sources.into_iter().partition(|source| dray_compose::is_compose(&source.text));
     for source in sources {
         problems.extend(all.add(&Arc::new(source)));
     }
+    problems.extend(all.add_project(compose_files, compose));
     problems.extend(duplicates(&all.workloads));
     if all.workloads.is_empty() && all.secrets.is_empty() && problems.is_empty() {
         let names: Vec<&str> = files.iter().map(|name| source::shown(name)).collect();

@@ -29,8 +29,20 @@ impl Problem {
         Problem { at: name.into(), field: String::new(), problem: problem.into(), snippet: None }
     }
 
+    /// A problem in a Compose file. The line isn't quoted, because such files often contain passwords.
+    pub(crate) fn in_compose(place: &dray_compose::Place, problem: &str) -> Problem {
+        let at = match place.line {
+            0 => place.file.name.clone(),
+            line => format!("{}:{line}:{}", place.file.name, place.column),
+        };
+        Problem { at, field: place.field.clone(), problem: problem.into(), snippet: None }
+    }
+
     /// A problem at a place in a file.
     pub(super) fn at(source: &Source, place: Place, field: &str, problem: &str) -> Problem {
+        if let Some(manifest) = &source.made_from {
+            return Problem::in_compose(manifest.origin(field), problem);
+        }
         Problem {
             at: format!("{}:{}:{}", source.name, place.line, place.column),
             field: field.into(),

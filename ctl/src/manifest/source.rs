@@ -19,6 +19,8 @@ pub(crate) struct Source {
     pub(crate) name: String,
     /// The whole text.
     pub(crate) text: String,
+    /// Set if the text was made from a Compose file. Problems then name the lines of that file.
+    pub(crate) made_from: Option<dray_compose::Manifest>,
 }
 
 impl Source {
@@ -63,7 +65,7 @@ pub(super) fn read(files: &[String]) -> (Vec<Source>, Vec<Problem>) {
                 (shown.clone(), read_file(&shown, &path))
             };
             match text {
-                Ok(text) => sources.push(Source { name: shown, text }),
+                Ok(text) => sources.push(Source { name: shown, text, made_from: None }),
                 Err(problem) => problems.push(problem),
             }
         }
@@ -81,6 +83,11 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, Problem> {
     let path = Path::new(name);
     if name == STDIN || !path.is_dir() {
         return Ok(vec![path.to_owned()]);
+    }
+    // The other YAML files beside a Compose file belong to its programs.
+    let compose_files = dray_compose::files_in(path);
+    if !compose_files.is_empty() {
+        return Ok(compose_files);
     }
     let entries =
         std::fs::read_dir(path).map_err(|cause| Problem::of(name, &format!("can't list: {cause}")))?;

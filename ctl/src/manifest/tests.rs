@@ -31,7 +31,7 @@ fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Document
     let arguments: Vec<String> =
         arguments.iter().map(|name| dir.path().join(name).display().to_string()).collect();
     let shown = |problems: Problems| problems.to_string().replace(&format!("{}/", dir.path().display()), "");
-    load(&arguments).map(|all| all.workloads).map_err(shown)
+    load(&arguments, &Default::default()).map(|all| all.workloads).map_err(shown)
 }
 
 fn load_text(text: &str) -> Result<Vec<Document>, String> {
@@ -267,7 +267,7 @@ fn what_cannot_be_read_is_said_without_a_line() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::write(&path, [b'a', b'\n', b'b', 0xff]).unwrap();
-    let problem = load(&[path.display().to_string()]).unwrap_err().to_string();
+    let problem = load(&[path.display().to_string()], &Default::default()).unwrap_err().to_string();
     assert!(problem.ends_with("a.yaml:2: is not UTF-8 text"), "{problem}");
 }
 
@@ -276,7 +276,7 @@ fn a_huge_file_is_refused_without_reading_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::File::create(&path).unwrap().set_len(100 << 30).unwrap();
-    let problem = load(&[path.display().to_string()]).unwrap_err().to_string();
+    let problem = load(&[path.display().to_string()], &Default::default()).unwrap_err().to_string();
     assert!(problem.ends_with("is larger than 4 MiB, the limit for a manifest"), "{problem}");
 }
 
@@ -320,7 +320,7 @@ fn the_scheduler_s_problems_get_lines_too() {
 #[test]
 fn the_examples_are_good() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
-    load(&[examples.display().to_string()]).unwrap();
+    load(&[examples.display().to_string()], &Default::default()).unwrap();
 }
 
 /// The places of all mappings in a document.

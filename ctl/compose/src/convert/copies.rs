@@ -1,0 +1,106 @@
+//! Turns a bind mount of the project's own files into a Config, or into a Secret if not everybody may read them.
+
+use super::mounts::Mount;
+use super::objects::{BYTES_MAX, Kind, key_for};
+use super::{Context, Service};
+use crate::node::{Node, cleaned, shown};
+use crate::read;
+use crate::report::Result;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+/// The most files that are copied for one mount.
+const FILES_MAX: usize = 64;
+/// Files that only keep a directory in a repository, and the repository itself.
+const PASSED_OVER: [&str; 4] = [".git", ".gitkeep", ".gitignore", ".keep"];
+
+struct Found {
+    path: PathBuf,
+    mode: u32,
+    size_bytes: u64,
+}
+
+/// Whether nothing is at a path, or a directory without files.
+pub(super) fn is_empty(path: &Path) -> bool {
+    matches!(path.try_exists(), Ok(false)) || list(path).is_ok_and(|files| files.is_empty())
+}
+
+/// Copies the files at `source`, and returns the entries for the container's `files`.
+pub(super) fn convert(
+    cx: &mut Context<'_>,
+    service: &Service<'_>,
+    mount: &Mount<'_>,
+    source: &Path,
+) -> Result<Vec<Node>> {
+    let node = mount.node;
+    let found = small_files(source, node)?;
+    let is_private = |file: &Found| file.mode & 0o004 == 0 || file.path.ends_with(".env");
+    let kind = if found.iter().any(is_private) { Kind::Secret } else { Kind::Config };
+    let name = cx.name_of(&format!("{}{}", service.name, mount.target));
+    let inner: Vec<_> = service.mounts.iter().filter(|other| other.lies_in(mount)).collect();
+    let entry = |path: &str, from: &str, file: &Found| {
+        node.with_keys(&[("path", path), (kind.field(), from), ("mode", file.mode())])
+    };
+    let (mut entries, mut is_flat) = (Vec::new(), source.is_dir() && inner.is_empty());
+    for file in &found {
+        let below = file.path.strip_prefix(source).unwrap_or(&file.path).to_string_lossy();
+        let target = cleaned(&Path::new(mount.target).join(&*below));
+        if inner.iter().any(|other| target.starts_with(other.target)) {
+            continue;
+        }
+        let key = key_for(if below.is_empty() { "file" } else { &below });
+        is_flat &= key == below && file.mode() == found[0].mode();
+        let from = cx.store((kind, &name), &key, read::bytes(&file.path, BYTES_MAX, &node.place)?, node)?;
+        entries.push(entry(&target.to_string_lossy(), &from, file));
+    }
+    if !mount.read_only {
+        cx.report.note(node, "the container gets a read-only copy, and nothing that it writes there is kept. Add :ro if that is fine, or use a named volume");
+    }
+    // Only a whole directory hides the files that the image has there, as a bind mount does.
+    Ok(found.first().filter(|_| is_flat).map_or(entries, |first| vec![entry(mount.target, &name, first)]))
+}
+
+impl Found {
+    /// The permissions of the copy. The file's owner means nothing in the container, so every user there may read it.
+    fn mode(&self) -> &'static str {
+        if self.mode & 0o100 == 0 { "0444" } else { "0555" }
+    }
+}
+
+fn small_files(source: &Path, node: &Node) -> Result<Vec<Found>> {
+    let found =
+        list(source).map_err(|cause| node.remark(format!("can't copy {}: {cause}", shown(source))))?;
+    if found.len() > FILES_MAX || found.iter().map(|file| file.size_bytes).sum::<u64>() > BYTES_MAX as u64 {
+        return Err(node.remark(format!(
+            "not supported: {} has more than {FILES_MAX} files or {} KiB, too much to copy to the cluster. Put it into the image, \
+             or use a named volume and fill it with `clusterctl cp`", shown(source), BYTES_MAX >> 10)));
+    }
+    Ok(found)
+}
+
+/// The files at a path, by name. The search ends when it has found too many.
+fn list(source: &Path) -> io::Result<Vec<Found>> {
+    let (mut found, mut left) = (Vec::new(), vec![source.to_owned()]);
+    let real = source.canonicalize()?;
+    while let Some(path) = left.pop().filter(|_| found.len() <= FILES_MAX) {
+        let metadata = fs::metadata(&path)?;
+        // Under Docker a link that leads out of the directory never shows a file of this machine.
+        if !path.canonicalize()?.starts_with(&real) || !(metadata.is_file() || metadata.is_dir()) {
+            return Err(io::Error::other(format!(
+                "{} is a special file, or a link to the outside",
+                shown(&path)
+            )));
+        } else if metadata.is_file() {
+            found.push(Found { path, mode: metadata.permissions().mode(), size_bytes: metadata.len() });
+        } else {
+            for entry in fs::read_dir(&path)? {
+                left.extend(
+                    Some(entry?.path()).filter(|path| !PASSED_OVER.iter().any(|name| path.ends_with(name))),
+                );
+            }
+        }
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(found)
+}

@@ -1,0 +1,164 @@
+//! Converts what a service says about its workload: how many tasks, where, and how they are restarted and updated.
+
+use super::{Context, Service, Step, carry, units};
+use crate::PROJECT_LABEL;
+use crate::node::Node;
+use crate::report::Result;
+use std::time::Duration;
+
+pub(super) const STEPS: &[Step] = &[kind, update, restart, stop, placement];
+
+/// The `atOnce` that replaces all tasks together.
+const ALL_AT_ONCE: u64 = 10_000;
+
+fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
+    let node = service.node;
+    let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
+    let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| mode.choice(&modes))? {
+        "daemon" if service.ends => {
+            return Err(node.remark("not supported: another service waits for the end of this global one"));
+        }
+        _ if service.ends => "job",
+        kind => kind,
+    };
+    spec.set("kind", node.with_text(kind));
+    if let Some(replicas) = node.find("deploy.replicas").or(node.find("scale")) {
+        for field in if kind == "job" { &["job.completions", "job.parallelism"][..] } else { &["replicas"] } {
+            spec.set(field, units::number(replicas)?);
+        }
+    }
+    Ok(())
+}
+
+fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
+    let Some(config) = service.node.find("deploy.update_config") else { return Ok(()) };
+    let times = ["delay", "monitor"].into_iter().filter_map(|key| config.find(key));
+    if let Some(longest) = times.map(units::duration).collect::<Result<Vec<_>>>()?.into_iter().max() {
+        spec.set("update.minReady", units::with_time(config, longest));
+    }
+    let at_once = |node: &Node| {
+        Ok(node.with_plain(Some(node.number()?).filter(|count| *count > 0).unwrap_or(ALL_AT_ONCE)))
+    };
+    let order = |node: &Node| {
+        Ok(node.with_text(node.choice(&[("stop-first", "stopFirst"), ("start-first", "startFirst")])?))
+    };
+    let action =
+        |node: &Node| Ok(node.with_text(node.choice(&[("rollback", "rollback"), ("pause", "pause")])?));
+    carry(
+        config,
+        spec,
+        &[
+            ("parallelism", "update.atOnce", at_once),
+            ("order", "update.order", order),
+            ("failure_action", "update.onFailure", action),
+        ],
+    )
+}
+
+fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
+    let node = service.node;
+    let policy = match (node.find("deploy.restart_policy"), node.find("restart")) {
+        (Some(policy), _) => long_restart(policy)?,
+        (None, Some(word)) => short_restart(word)?,
+        (None, None) if spec.text_at("kind")? == Some("job") => node.with_keys(&[("mode", "never")]),
+        // Docker wouldn't restart it. But here a container is also stopped when it is unhealthy, and must come back then.
+        (None, None) if node.find("healthcheck.test").is_some() => node.with_keys(&[("mode", "always")]),
+        (None, None) => node.with_keys(&[("mode", "onFailure")]),
+    };
+    spec.set("template.restart", policy);
+    Ok(())
+}
+
+/// `always`, `on-failure:3`
+fn short_restart(node: &Node) -> Result<Node> {
+    let modes = [
+        ("no", "never"),
+        ("false", "never"),
+        ("always", "always"),
+        ("unless-stopped", "always"),
+        ("on-failure", "onFailure"),
+    ];
+    let (word, retries) = node.text()?.split_once(':').unwrap_or((node.text()?, "0"));
+    let mut policy = node.with_keys(&[("mode", node.with_text(word).choice(&modes)?)]);
+    if let retries @ 1.. = node.with_text(retries).number()? {
+        policy.set("retries", node.with_plain(retries));
+    }
+    Ok(policy)
+}
+
+fn long_restart(node: &Node) -> Result<Node> {
+    let modes = [
+        ("none", "never"),
+        ("any", "always"),
+        ("always", "always"),
+        ("unless-stopped", "always"),
+        ("on-failure", "onFailure"),
+    ];
+    let mode = node.find("condition").map_or(Ok("always"), |word| word.choice(&modes))?;
+    let mut policy = node.with_keys(&[("mode", mode)]);
+    let delay =
+        |node: &Node| Ok(units::with_time(node, units::duration(node)?.max(Duration::from_millis(100))));
+    carry(
+        node,
+        &mut policy,
+        &[
+            ("delay", "backoff", delay),
+            ("delay", "backoffMax", delay),
+            ("max_attempts", "retries", units::limit),
+        ],
+    )?;
+    Ok(policy)
+}
+
+fn stop(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
+    carry(
+        service.node,
+        spec,
+        &[
+            ("stop_signal", "template.stopSignal", units::text),
+            ("stop_grace_period", "template.stopGrace", units::time),
+        ],
+    )
+}
+
+fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
+    for constraint in service.node.items_at("deploy.placement.constraints")? {
+        let text = constraint.text()?.replace(' ', "");
+        match text.strip_prefix("node.labels.").and_then(|rest| rest.split_once("==")) {
+            Some((label, value)) => {
+                *spec.slot_at("template.nodeSelector").slot(label) = constraint.with_text(value)
+            }
+            None if text == "node.platform.os==linux" => {}
+            None if text.starts_with("node.role") => {
+                cx.report.note(constraint, "left out: Dray's nodes have no roles")
+            }
+            None => cx.report.refuse(
+                constraint,
+                "not supported: give the nodes a label, and write node.labels.NAME == VALUE",
+            ),
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the labels that Dray takes. Most others are settings for programs that ask Docker's API, such as Traefik.
+pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut Node) -> Result {
+    let fits =
+        |text: &str| text.len() <= 63 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    for (name, node) in
+        service.node.entries_at("labels")?.iter().chain(service.node.entries_at("deploy.labels")?)
+    {
+        let value = if node.is_null() { "" } else { node.text()? };
+        if name == PROJECT_LABEL {
+            cx.report.note(node, "left out: this label holds the project's name");
+        } else if fits(name) && fits(value) {
+            *labels.slot(name) = node.with_text(value);
+        } else {
+            cx.report.note(
+                node,
+                "left out: a label and its value are up to 63 of a-z, A-Z, 0-9, '-', '_' and '.'",
+            );
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! Decides which services become one workload.
+//!
+//! A volume and a network interface belong to one task. So services that share one of them become containers of the same task.
+//! Every other service is a group of its own. Groups are made of the services of all profiles: a volume is found by its
+//! workload's name, and that name must not depend on `--profile`.
+
+use super::services::{Service, in_order};
+use super::{Context, ports};
+use crate::node::Node;
+use crate::report::{Report, Result};
+use crate::{Condition, Need};
+
+/// The keys of a service that hold for its whole task.
+const KEYS_OF_TASKS: [&str; 9] = [
+    "restart",
+    "scale",
+    "stop_signal",
+    "stop_grace_period",
+    "deploy.mode",
+    "deploy.replicas",
+    "deploy.placement",
+    "deploy.restart_policy",
+    "deploy.update_config",
+];
+
+pub(super) struct Group<'a> {
+    /// The name of the workload.
+    pub(super) name: String,
+    /// Each service comes after those that it depends on.
+    pub(super) members: Vec<&'a Service<'a>>,
+}
+
+/// All groups. Each comes after those that it depends on.
+pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<Vec<Group<'a>>> {
+    let mut sets: Vec<Vec<usize>> = Vec::new();
+    for (at, service) in services.iter().enumerate() {
+        let joined =
+            sets.extract_if(.., |set| set.iter().any(|earlier| is_tied(service, &services[*earlier])));
+        let mut set: Vec<usize> = joined.flatten().chain([at]).collect();
+        set.sort_unstable();
+        sets.push(set);
+    }
+    let groups = sets.iter().map(|set| {
+        let members: Vec<_> = set.iter().map(|at| &services[*at]).collect();
+        Group {
+            name: cx.name_of(foremost(members.iter().copied()).map_or("", |service| service.name)),
+            members,
+        }
+    });
+    in_order(groups.collect(), Group::dependency_on, |cycle| {
+        let names: Vec<_> = cycle.iter().map(|group| group.names().join("+")).collect();
+        format!(
+            "services that share a volume or a network interface start together, so these would wait for each other: {}; \
+             remove one dependency",
+            names.join(" -> ")
+        )
+    })
+}
+
+fn is_tied(service: &Service<'_>, earlier: &Service<'_>) -> bool {
+    service.mounts.iter().any(|own| earlier.mounts.iter().any(|other| own.shares_volume(other)))
+        || service.dependencies.iter().any(|need| need.shares_task && need.on == earlier.name)
+}
+
+/// The first service that keeps running and needs no profile, if there is such a service.
+fn foremost<'a>(services: impl Iterator<Item = &'a Service<'a>>) -> Option<&'a Service<'a>> {
+    services.min_by_key(|service| (service.ends, service.node.find("profiles").is_some()))
+}
+
+impl<'a> Group<'a> {
+    pub(super) fn active(&self) -> impl Iterator<Item = &'a Service<'a>> {
+        self.members.iter().copied().filter(|service| service.is_active)
+    }
+
+    /// The service whose policies the workload gets. `None`: no member runs.
+    pub(super) fn main(&self) -> Option<&'a Service<'a>> {
+        foremost(self.active())
+    }
+
+    pub(super) fn member(&self, name: &str) -> Option<&'a Service<'a>> {
+        self.active().find(|service| service.name == name)
+    }
+
+    /// Whether a member runs to its end before the others start.
+    pub(super) fn is_init(&self, service: &Service<'_>) -> bool {
+        service.ends && !(self.is_job() && self.names().last() == Some(&service.name))
+    }
+
+    /// What the members wait for outside of the group.
+    pub(super) fn needs(&self, groups: &[Group<'_>]) -> Vec<Need> {
+        let outside = self
+            .active()
+            .flat_map(|service| &service.dependencies)
+            .filter(|need| self.member(need.on).is_none());
+        let needs = outside.filter_map(|need| {
+            let other = groups.iter().find(|group| group.member(need.on).is_some())?;
+            // A task is ready only when its init containers have succeeded.
+            let is_init = need.condition == Condition::Completed && !other.is_job();
+            let condition = if is_init { Condition::Healthy } else { need.condition };
+            Some(Need { workload: other.name.clone(), condition, required: need.required })
+        });
+        needs.collect()
+    }
+
+    /// Reports what the members lose by being one workload with this spec.
+    pub(super) fn check(&self, main: &Service<'_>, spec: &Node, report: &mut Report) {
+        let replicas = spec.find("replicas").or(spec.find("job.completions"));
+        if replicas.is_some_and(|replicas| replicas.number().is_ok_and(|count| count > 1)) {
+            for mount in
+                self.active().flat_map(|service| &service.mounts).filter(|mount| mount.is_named_volume())
+            {
+                report.refuse(mount.node, "not supported: replicas can't share a volume. Write only the path in the container to give \
+                    each replica its own, or name a shared directory of the nodes (docs/data.md)");
+            }
+        }
+        for service in self.active().filter(|service| service.name != main.name) {
+            report.note(service.node, format!(
+                "runs as a container of workload/{}, because they share a volume or a namespace. The containers have one \
+                 address, so they can't listen on the same port", self.name));
+            for key in KEYS_OF_TASKS.iter().filter(|_| !service.ends) {
+                if let Some(own) = service.node.find(key).filter(|own| Some(*own) != main.node.find(key)) {
+                    report.note(own, format!("left out: what {} says holds for the whole task", main.name));
+                }
+            }
+        }
+        self.check_order(report);
+        ports::check_shared(self, report);
+    }
+
+    fn check_order(&self, report: &mut Report) {
+        for service in self.active() {
+            let inside = service
+                .dependencies
+                .iter()
+                .filter(|need| self.member(need.on).is_some_and(|other| !other.ends));
+            for need in inside {
+                let both = format!("{} and {} are containers of one task", service.name, need.on);
+                if service.ends {
+                    report.refuse(need.node, format!("not supported: {both}, because they share a volume or a namespace, and the one that ends must run first"));
+                } else if need.condition == Condition::Healthy {
+                    report.note(need.node, format!("left out: {both}, and start together"));
+                }
+            }
+        }
+    }
+
+    fn is_job(&self) -> bool {
+        self.active().all(|service| service.ends)
+    }
+
+    fn names(&self) -> Vec<&str> {
+        self.active().map(|service| service.name).collect()
+    }
+
+    fn dependency_on(&self, other: &Group<'a>) -> Option<&'a Node> {
+        let mut others = other.active().filter(|awaited| self.member(awaited.name).is_none());
+        others.find_map(|awaited| self.active().find_map(|service| service.dependency_on(awaited)))
+    }
+}

@@ -1,0 +1,198 @@
+//! Makes manifests of the merged tree. `keys` says which keys exist; each other module converts one subject.
+//!
+//! Ranges of values aren't checked here. The manifests are checked like all others, and each field knows its origin.
+
+mod container;
+mod copies;
+mod deploy;
+mod groups;
+mod keys;
+mod mounts;
+mod network;
+mod objects;
+mod ports;
+mod services;
+mod units;
+
+use crate::node::Node;
+use crate::read::{Merged, merge};
+use crate::report::{Report, Result, meant};
+use crate::{Build, Condition, Manifest, PROJECT_LABEL, Project, Workload};
+use groups::Group;
+use objects::Kind;
+use services::Service;
+use std::collections::BTreeMap;
+
+/// The longest name of an object.
+const NAME_MAX: usize = 52;
+
+/// What all steps read, and what they collect beside the workloads.
+struct Context<'a> {
+    merged: &'a Merged,
+    report: &'a mut Report,
+    objects: BTreeMap<(Kind, String), Node>,
+    builds: Vec<Build>,
+}
+
+/// Converts some keys of a service, and writes fields to a part of a manifest.
+type Step = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
+
+pub(crate) fn project(merged: &Merged, report: &mut Report) -> Project {
+    let mut cx = Context { merged, report, objects: BTreeMap::new(), builds: Vec::new() };
+    let converted = workloads(&mut cx);
+    let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
+    let of = |wanted| {
+        cx.objects
+            .iter()
+            .filter(|((kind, _), _)| *kind == wanted)
+            .map(|(_, node)| Manifest(node.clone()))
+            .collect()
+    };
+    let (secrets, configs) = (of(Kind::Secret), of(Kind::Config));
+    Project {
+        name: legal(&merged.name),
+        secrets,
+        configs,
+        workloads,
+        inactive,
+        builds: cx.builds,
+        notes: Vec::new(),
+    }
+}
+
+/// The workloads to apply, and the names of those of other profiles.
+fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
+    keys::check_project(&cx.merged.root, cx.report)?;
+    let services = services::all(cx)?;
+    let groups = groups::all(cx, &services)?;
+    let (mut workloads, mut inactive) = (Vec::new(), Vec::new());
+    for group in &groups {
+        match group.main() {
+            Some(main) => workloads
+                .push(Workload { manifest: manifest(cx, group, main, &groups), needs: group.needs(&groups) }),
+            None => inactive.push(group.name.clone()),
+        }
+    }
+    check_clashes(&workloads, cx.report)?;
+    sort_by_waits(&mut workloads);
+    Ok((workloads, inactive))
+}
+
+/// Refuses two workloads with the same name or published port. The cluster would notice only when the first one is applied.
+fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
+    let mut claims = Vec::new();
+    for Workload { manifest, .. } in workloads {
+        claims.push((format!("the name {}", manifest.name()), &manifest.0));
+        let containers = manifest.0.items_at("spec.template.containers")?;
+        for port in containers.iter().flat_map(|container| container.items_at("ports")).flatten() {
+            let protocol = port.text_at("protocol")?.unwrap_or("tcp");
+            claims.extend(port.text_at("publish")?.map(|number| (format!("port {number}/{protocol}"), port)));
+        }
+    }
+    let mut owners = BTreeMap::new();
+    for (what, node) in &claims {
+        if let Some(first) = owners.insert(what, node) {
+            report.refuse(node, format!("{what} is taken by {}", first.place));
+        }
+    }
+    Ok(())
+}
+
+/// Puts the workloads first that have the fewest long waits before them. A service may become healthy only with the help of one
+/// that it doesn't name. The sort is stable, so each workload stays after those that it needs.
+fn sort_by_waits(workloads: &mut [Workload]) {
+    let mut waits = BTreeMap::<String, usize>::new();
+    for Workload { manifest, needs } in workloads.iter() {
+        let each = needs.iter().map(|need| {
+            waits.get(&need.workload).unwrap_or(&0) + usize::from(need.condition != Condition::Started)
+        });
+        waits.insert(manifest.name().into(), each.max().unwrap_or(0));
+    }
+    workloads.sort_by_key(|workload| waits[workload.manifest.name()]);
+}
+
+fn manifest(cx: &mut Context<'_>, group: &Group<'_>, main: &Service<'_>, groups: &[Group<'_>]) -> Manifest {
+    let mut manifest = document(main.node, "Workload", &group.name);
+    let mut spec = cx.run(deploy::STEPS, main);
+    let connected = network::connect(cx, group, groups, &mut spec);
+    cx.report.keep(connected);
+    for service in group.active() {
+        let mut container = cx.run(container::STEPS, service);
+        if group.is_init(service) {
+            container.set("init", service.node.with_plain(true));
+            container.remove("health");
+        }
+        if let Some(pid) = service.node.find("pid") {
+            spec.set("template.shareProcesses", pid.with_plain(true));
+        }
+        spec.push("template.containers", container);
+        merge(manifest.slot_at("metadata.labels"), cx.run(&[deploy::labels], service));
+    }
+    for extra in group.active().filter_map(|service| service.node.find("x-dray")) {
+        merge(&mut spec, extra.clone());
+    }
+    group.check(main, &spec, cx.report);
+    *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) = main.node.with_text(legal(&cx.merged.name));
+    manifest.set("spec", spec);
+    Manifest(manifest)
+}
+
+fn document(origin: &Node, kind: &str, name: &str) -> Node {
+    let mut document = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", kind)]);
+    document.set("metadata.name", origin.with_text(name));
+    document
+}
+
+impl<'a> Context<'a> {
+    /// Runs all steps, also after one has found a problem.
+    fn run(&mut self, steps: &[Step], service: &Service<'_>) -> Node {
+        let mut fields = service.node.with_keys(&[]);
+        for step in steps {
+            let done = step(self, service, &mut fields);
+            self.report.keep(done);
+        }
+        fields
+    }
+
+    /// The name in the cluster of something that belongs to the project.
+    fn name_of(&self, own: &str) -> String {
+        legal(&format!("{}-{own}", self.merged.name))
+    }
+
+    /// The definition of a volume, network, secret or config.
+    fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
+        let all = self.merged.root.entries_at(section)?;
+        all.iter().find(|(known, _)| known == name).map(|(_, node)| node).ok_or_else(|| {
+            let hint = meant(name, all.iter().map(|(known, _)| known.as_str()));
+            used_at.remark(format!("the top-level `{section}` has no {name:?}{hint}"))
+        })
+    }
+}
+
+/// Whether a definition says that the thing is made outside of the project.
+fn is_external(definition: &Node) -> Result<bool> {
+    Ok(definition.find("external.name").is_some() || definition.is_on("external")?)
+}
+
+/// A name that Dray takes: `My_App` becomes `my-app`. A name that is too long ends in a checksum.
+///
+/// Volumes are found by these names, so the result for a name must never change.
+fn legal(name: &str) -> String {
+    let words: Vec<_> =
+        name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    let joined = words.join("-").to_lowercase();
+    match joined.len() {
+        1..=NAME_MAX => joined,
+        length => format!("{}{:08x}", &joined[..length.min(NAME_MAX - 8)], crc32fast::hash(name.as_bytes())),
+    }
+}
+
+/// Converts the value at `key`, if there is one, and sets it as `field`.
+fn carry(from: &Node, to: &mut Node, table: &[(&str, &str, units::Unit)]) -> Result {
+    for (key, field, unit) in table {
+        if let Some(value) = from.find(key).map(unit).transpose()?.filter(|value| !value.is_null()) {
+            to.set(field, value);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,238 @@
+//! Converts `volumes` and `tmpfs`. Tasks don't run where the Compose file lies, so what a bind mount becomes depends on its source.
+
+use super::container::build_context;
+use super::{Context, Service, carry, copies, is_external, legal, units};
+use crate::node::Node;
+use crate::read::merge;
+use crate::report::Result;
+use std::path::{Path, PathBuf};
+
+/// One entry of `volumes`.
+#[derive(Clone)]
+pub(super) struct Mount<'a> {
+    pub(super) node: &'a Node,
+    pub(super) target: &'a str,
+    pub(super) read_only: bool,
+    source: Source<'a>,
+}
+
+#[derive(Clone, PartialEq)]
+enum Source<'a> {
+    /// A volume of the top-level `volumes`.
+    Named(&'a str),
+    /// A volume without a name.
+    Anonymous,
+    /// A directory of the project that is missing or empty. It is meant for data, and becomes a volume.
+    Empty(PathBuf),
+    /// A file or a directory of the project. It is copied.
+    Files(PathBuf),
+    /// The directory from which the image is built.
+    BuildContext,
+    /// An absolute path outside of the project. It means a directory of the node.
+    OfNode(PathBuf),
+    Tmpfs,
+}
+
+impl Mount<'_> {
+    /// Whether all replicas would have the same volume under Docker.
+    pub(super) fn is_named_volume(&self) -> bool {
+        matches!(self.source, Source::Named(_) | Source::Empty(_))
+    }
+
+    pub(super) fn shares_volume(&self, other: &Mount<'_>) -> bool {
+        match self.source {
+            Source::Anonymous => std::ptr::eq(self.node, other.node),
+            _ => self.is_named_volume() && self.source == other.source,
+        }
+    }
+
+    pub(super) fn lies_in(&self, outer: &Mount<'_>) -> bool {
+        self.target != outer.target && Path::new(self.target).starts_with(outer.target)
+    }
+
+    fn is_volume(&self) -> bool {
+        self.is_named_volume() || self.source == Source::Anonymous
+    }
+}
+
+/// The mounts that a service lists itself.
+pub(super) fn of(service: &Node) -> Result<Vec<Mount<'_>>> {
+    let mount = |node| {
+        let source = source(node, service)?;
+        Ok(Mount {
+            node,
+            target: node.required("target")?.text()?,
+            read_only: node.is_on("read_only")?,
+            source,
+        })
+    };
+    service.items_at("volumes")?.iter().map(mount).collect()
+}
+
+/// The mounts that a service gets by `volumes_from`.
+pub(super) fn borrowed<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result<Vec<Mount<'a>>> {
+    let mut found = Vec::new();
+    for from in service.node.items_at("volumes_from")? {
+        let (name, mode) = from.text()?.split_once(':').unwrap_or((from.text()?, "rw"));
+        let theirs = all.iter().filter(|other| other.name == name).flat_map(|other| &other.mounts);
+        if theirs.clone().next().is_none() {
+            return Err(from.remark(format!(
+                "no service {name:?} lists `volumes`; those that only an image names can't be shared"
+            )));
+        }
+        let free = theirs.filter(|mount| service.mounts.iter().all(|own| own.target != mount.target));
+        found.extend(free.map(|mount| Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() }));
+    }
+    Ok(found)
+}
+
+fn source<'a>(mount: &'a Node, service: &Node) -> Result<Source<'a>> {
+    let kind = mount.required("type")?;
+    match (kind.text()?, mount.text_at("source")?) {
+        ("tmpfs", _) => Ok(Source::Tmpfs),
+        ("volume", None | Some("")) => Ok(Source::Anonymous),
+        ("volume", Some(name)) => Ok(Source::Named(name)),
+        ("bind", _) => bound(mount.required("source")?, service),
+        _ => Err(kind.remark("not supported: write volume, bind or tmpfs")),
+    }
+}
+
+fn bound(source: &Node, service: &Node) -> Result<Source<'static>> {
+    let (path, project) = (source.path()?, &source.place.file.dir);
+    let is_in_project = path.starts_with(project) && project.parent().is_some();
+    Ok(if source.text()?.starts_with('/') && !is_in_project {
+        Source::OfNode(path)
+    } else if service
+        .find("build")
+        .is_some_and(|build| build_context(build).is_ok_and(|context| context == path))
+    {
+        Source::BuildContext
+    } else if copies::is_empty(&path) {
+        Source::Empty(path)
+    } else {
+        Source::Files(path)
+    })
+}
+
+pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+    for mount in &service.mounts {
+        let done = match &mount.source {
+            Source::Named(_) | Source::Anonymous | Source::Empty(_) => volume(cx, service, mount, to),
+            Source::Files(path) => copies::convert(cx, service, mount, path)
+                .map(|files| files.into_iter().for_each(|file| to.push("files", file))),
+            Source::OfNode(path) => of_node(cx, mount, &path.to_string_lossy(), to),
+            Source::Tmpfs => add_tmpfs(mount.node, to),
+            Source::BuildContext => {
+                cx.report.note(mount.node, "left out: the container has the files that its image has copied from there. After a change, apply with --build");
+                Ok(())
+            }
+        };
+        cx.report.keep(done);
+    }
+    Ok(())
+}
+
+fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &mut Node) -> Result {
+    let node = mount.node;
+    let mut around = service.mounts.iter().filter(|outer| mount.lies_in(outer));
+    if mount.source == Source::Anonymous
+        && (around.clone().next().is_some() || mount.target.ends_with("/node_modules"))
+    {
+        cx.report.note(node, "left out: an empty volume would hide the files that are there");
+        return Ok(());
+    }
+    if let Some(outer) = around.find(|outer| outer.is_volume()) {
+        return Err(node.remark(format!("not supported: a volume can't lie in another one. Without this line, the volume at {} keeps these files", outer.target)));
+    }
+    let (name, definition) = match &mount.source {
+        Source::Named(name) => (legal(name), cx.defined("volumes", name, node)?),
+        Source::Empty(path) => (directory_name(mount, path)?, node),
+        _ => (
+            legal(&format!("{}{}", node.place.field.split('.').nth(1).unwrap_or_default(), mount.target)),
+            node,
+        ),
+    };
+    if is_external(definition)? {
+        return Err(definition.remark("not supported: the service would begin with an empty volume instead of the external one. Remove `external`, and copy the data in with `clusterctl cp`"));
+    }
+    let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);
+    match definition.find("x-dray") {
+        Some(extra) => merge(&mut volume, extra.clone()),
+        None => cx.report.note(definition, "becomes a volume in the cluster that begins empty and holds 10Gi; `x-dray: { size: 50Gi }` sets another size"),
+    }
+    if mount.read_only {
+        cx.report.note(
+            node,
+            "the container can write to this volume all the same: volumes have no read-only mode",
+        );
+    }
+    to.push("volumes", volume);
+    Ok(())
+}
+
+/// The name of the volume that stands for a directory. The name is the same wherever the project lies.
+fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
+    let source = mount.node.required("source")?;
+    let names_a_file =
+        |path: &Path| path.extension().is_some_and(|ending| ending != "d") || path.ends_with(".env");
+    if !path.exists() && names_a_file(path) && names_a_file(Path::new(mount.target)) {
+        return Err(
+            source.remark(format!("there is no {}; make this file, or an empty directory", source.text()?))
+        );
+    }
+    let relative = path.strip_prefix(&source.place.file.dir).unwrap_or(Path::new(source.text()?));
+    Ok(legal(&format!("dir-{}", relative.display())))
+}
+
+fn of_node(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -> Result {
+    let node = mount.node;
+    if matches!(path, "/etc/localtime" | "/etc/timezone") {
+        cx.report.note(node, "left out: set the variable TZ for a time zone");
+        return Ok(());
+    }
+    if path.ends_with(".sock") {
+        return Err(node
+            .remark("not supported: containers reach no sockets of their node, and Dray has no Docker API"));
+    }
+    if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| Path::new(path).starts_with(dir)) {
+        return Err(
+            node.remark("not supported: containers don't see the /, /proc, /sys and /dev of their node")
+        );
+    }
+    if Path::new(path).is_file() {
+        return Err(node.remark("not supported: nodes offer only directories. List the file in `configs` or `secrets` to give the service a copy"));
+    }
+    let offer = format!("host_paths = [\"{path}{}\"]", if mount.read_only { "" } else { ":rw" });
+    cx.report
+        .note(node, format!("the task waits for a node whose node-agent.toml has {offer} (docs/data.md)"));
+    let mut wanted = node.with_keys(&[("path", path), ("mountPath", mount.target)]);
+    wanted.set("readOnly", node.with_plain(mount.read_only));
+    to.push("hostPaths", wanted);
+    Ok(())
+}
+
+/// `PATH[:OPTION,...]`
+pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+    for item in service.node.items_at("tmpfs")? {
+        let (path, options) = item.text()?.split_once(':').unwrap_or((item.text()?, "rw"));
+        let mut long = item.with_keys(&[("target", path.trim_end_matches('/'))]);
+        for option in options.split(',').filter(|option| *option != "rw") {
+            match option.strip_prefix("size=") {
+                Some(size) => long.set("tmpfs.size", item.with_text(size)),
+                None => cx.report.note(item, "options are left out: only the size of a tmpfs can be set"),
+            }
+        }
+        add_tmpfs(&long, to)?;
+    }
+    Ok(())
+}
+
+fn add_tmpfs(mount: &Node, to: &mut Node) -> Result {
+    if mount.text_at("target")? == Some("/dev/shm") {
+        return carry(mount, to, &[("tmpfs.size", "limits.sharedMemory", units::bytes)]);
+    }
+    let mut tmpfs = mount.with_keys(&[]);
+    carry(mount, &mut tmpfs, &[("target", "mountPath", units::text), ("tmpfs.size", "size", units::bytes)])?;
+    to.push("tmpfs", tmpfs);
+    Ok(())
+}

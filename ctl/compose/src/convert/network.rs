@@ -1,0 +1,117 @@
+//! Converts networks. A cluster has one network, so those of a project become rules: who may connect (`allowFrom`), who reaches the
+//! outside (`egress`), and what names mean (`hosts`).
+
+use super::{Context, Group, Service, is_external, legal};
+use crate::node::Node;
+use crate::report::Result;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+const DEFAULT: &str = "default";
+
+pub(super) fn connect(
+    cx: &mut Context<'_>,
+    group: &Group<'_>,
+    groups: &[Group<'_>],
+    spec: &mut Node,
+) -> Result {
+    let own: Vec<_> = group.active().flat_map(networks).collect();
+    let (mut is_open, mut is_sealed) = (false, true);
+    for (name, node) in &own {
+        let definition = match cx.defined("networks", name, node) {
+            Err(_) if *name == DEFAULT => &Node::default(),
+            found => found?,
+        };
+        is_sealed &= definition.is_on("internal")?;
+        if is_external(definition)? {
+            is_open = true;
+            cx.report.note(definition, "every task of the cluster may connect to the services of an external network. Other projects reach them as PROJECT-SERVICE");
+        }
+    }
+    let peers = name_peers(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
+    if !is_open {
+        spec.set("allowFrom", spec.with_texts(peers));
+    }
+    if is_sealed {
+        spec.set("egress", spec.with_text("none"));
+    }
+    for service in group.active() {
+        links(service, groups, spec)?;
+        extra_hosts(cx, service, spec)?;
+    }
+    Ok(())
+}
+
+/// The networks that a service joins, and what it says about each.
+fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
+    let mode = service.node.text_at("network_mode").unwrap_or_default().unwrap_or_default();
+    match service.node.entries_at("networks").unwrap_or_default() {
+        _ if mode == "none" || mode.starts_with("service:") => Vec::new(),
+        [] => vec![(DEFAULT, service.node)],
+        listed => listed.iter().map(|(name, node)| (name.as_str(), node)).collect(),
+    }
+}
+
+/// Adds the names of all services in these networks to `hosts`, and returns their workloads.
+fn name_peers<'g>(
+    own: &BTreeSet<&str>,
+    groups: &'g [Group<'_>],
+    spec: &mut Node,
+) -> Result<BTreeSet<&'g str>> {
+    let mut peers = Vec::new();
+    for (group, service) in
+        groups.iter().flat_map(|group| group.members.iter().map(move |service| (group, service)))
+    {
+        let shared = networks(service).into_iter().filter(|(name, _)| own.contains(name));
+        peers.extend(shared.map(|(_, joined)| (group.name.as_str(), service, joined)));
+    }
+    // If two services have the same alias, one that runs gets it.
+    peers.sort_by_key(|(_, service, _)| service.is_active);
+    for (workload, service, joined) in &peers {
+        let names = ["container_name", "hostname"].into_iter().filter_map(|key| service.node.find(key));
+        for alias in names.chain(joined.items_at("aliases")?) {
+            add_host(spec, alias.text()?, alias.with_text(*workload));
+        }
+        add_host(spec, service.name, service.node.with_text(*workload));
+    }
+    // No alias hides the name of a service that runs.
+    for (workload, service, _) in peers.iter().filter(|(_, service, _)| service.is_active) {
+        add_host(spec, service.name, service.node.with_text(*workload));
+    }
+    Ok(peers.iter().map(|(workload, ..)| *workload).collect())
+}
+
+/// `NAME[:ALIAS]`
+fn links(service: &Service<'_>, groups: &[Group<'_>], spec: &mut Node) -> Result {
+    for link in service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?) {
+        let (name, alias) = link.text()?.split_once(':').unwrap_or((link.text()?, link.text()?));
+        let group = groups.iter().find(|group| group.member(name).is_some());
+        add_host(spec, alias, link.with_text(group.map_or_else(|| legal(name), |group| group.name.clone())));
+    }
+    Ok(())
+}
+
+fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
+    if let Some(hostname) = service.node.find("hostname") {
+        cx.report
+            .note(hostname, "the service is reached by this name, but its own host name is that of its task");
+    }
+    for (name, node) in service.node.entries_at("extra_hosts")? {
+        match node.text()?.trim_matches(['[', ']']).parse() {
+            Ok(IpAddr::V4(address)) => add_host(spec, name, node.with_text(address.to_string())),
+            Ok(IpAddr::V6(_)) => cx.report.note(node, "left out: tasks have no IPv6"),
+            Err(_) if node.text()? == "host-gateway" => cx.report.note(
+                node,
+                "left out: a task has no fixed node; write the address of the machine that you mean",
+            ),
+            Err(_) => cx.report.refuse(node, "expected an IP address"),
+        }
+    }
+    Ok(())
+}
+
+fn add_host(spec: &mut Node, name: &str, meaning: Node) {
+    if !name.is_empty() {
+        *spec.slot("hosts").slot(&name.to_lowercase()) = meaning;
+    }
+}

@@ -1,0 +1,156 @@
+//! Converts `secrets`, `configs` and the variables of a service, and makes the Secrets and Configs for them.
+
+use super::{Context, Service, carry, document, is_external, legal, units};
+use crate::node::{Node, Value};
+use crate::read::{self, dotenv};
+use crate::report::Result;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use std::collections::BTreeMap;
+
+/// How much a Secret or a Config holds.
+pub(super) const BYTES_MAX: usize = 512 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Secret,
+    Config,
+}
+
+impl Kind {
+    /// The field by which a container names an object of this kind.
+    pub(super) fn field(self) -> &'static str {
+        match self {
+            Kind::Secret => "secret",
+            Kind::Config => "config",
+        }
+    }
+}
+
+impl Context<'_> {
+    /// Adds a key to an object, which is made if it is new. Returns `NAME/KEY`.
+    pub(super) fn store(
+        &mut self,
+        (kind, name): (Kind, &str),
+        key: &str,
+        bytes: Vec<u8>,
+        origin: &Node,
+    ) -> Result<String> {
+        let word = if kind == Kind::Secret { "Secret" } else { "Config" };
+        let object = self.objects.entry((kind, name.into())).or_insert_with(|| document(origin, word, name));
+        let (section, value) = match str::from_utf8(&bytes) {
+            Ok(text) if text.chars().all(|c| c == '\n' || !c.is_control()) => {
+                ("data", origin.with_text(text))
+            }
+            _ => ("binaryData", origin.with_text(BASE64_STANDARD.encode(&bytes))),
+        };
+        let slot = object.slot(section).slot(key);
+        if !slot.is_null() && *slot != value {
+            return Err(origin
+                .remark(format!("would get the same name as {}: {word} {name}; rename one", slot.place)));
+        }
+        *slot = value;
+        Ok(format!("{name}/{key}"))
+    }
+}
+
+/// A key that an object can have. A name that must be changed for that ends in a checksum.
+pub(super) fn key_for(name: &str) -> String {
+    let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    if name.chars().all(fits) {
+        name.into()
+    } else {
+        format!("{}-{:08x}", legal(name), crc32fast::hash(name.as_bytes()))
+    }
+}
+
+/// Converts `secrets` and `configs` of a service.
+pub(super) fn granted(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+    for (section, kind) in [("secrets", Kind::Secret), ("configs", Kind::Config)] {
+        for grant in service.node.items_at(section)? {
+            let name = grant.required("source")?.text()?;
+            let from =
+                cx.defined(section, name, grant).and_then(|definition| object(cx, kind, name, definition));
+            let Some(from) = cx.report.keep(from) else { continue };
+            let mut file = grant.with_keys(&[
+                ("path", grant.required("target")?.text()?),
+                (kind.field(), &from),
+                ("mode", "0444"),
+            ]);
+            carry(grant, &mut file, &[("mode", "mode", units::mode)])?;
+            let id = |key| grant.find(key).map_or(Ok(0), Node::number);
+            if (id("uid")?, id("gid")?) != (0, 0) {
+                file.set("owner", grant.with_text(format!("{}:{}", id("uid")?, id("gid")?)));
+            }
+            to.push("files", file);
+        }
+    }
+    Ok(())
+}
+
+/// Makes the object for a definition, unless it is external. Returns `NAME/KEY`.
+fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Result<String> {
+    if is_external(definition)? {
+        let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
+        return Ok(format!("{}/{}", legal(name), key_for(name)));
+    }
+    let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
+        [Some(file), None, None] => read::bytes(&file.path()?, BYTES_MAX, &file.place)?,
+        [None, Some(variable), None] => {
+            let unset = variable.remark(format!(
+                "the variable {} isn't set; set it in the environment or in .env",
+                variable.text()?
+            ));
+            cx.merged.variables.get(variable.text()?).ok_or(unset)?.clone().into()
+        }
+        [None, None, Some(content)] => content.text()?.into(),
+        _ => {
+            return Err(
+                definition.remark("needs exactly one of `file`, `environment`, `content` and `external`")
+            );
+        }
+    };
+    cx.store((kind, &cx.name_of(name)), &key_for(name), bytes, definition)
+}
+
+/// Converts `env_file` and `environment`. Values that look secret go to a Secret, so that the workload doesn't show them.
+pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+    let mut variables = from_files(cx, service)?;
+    variables.extend(service.node.entries_at("environment")?.iter().cloned());
+    let secret = cx.name_of(&format!("{}-env", service.name));
+    for (name, node) in variables.iter().filter(|(_, node)| !matches!(node.value, Value::Null)) {
+        let (field, value) = match node.text()? {
+            value if looks_secret(name, value) => {
+                ("secret", cx.store((Kind::Secret, &secret), &key_for(name), value.into(), node)?)
+            }
+            value => ("value", value.into()),
+        };
+        to.push("env", node.with_keys(&[("name", name), (field, &value)]));
+    }
+    Ok(())
+}
+
+fn from_files(cx: &Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
+    let (mut all, mut known) = (BTreeMap::new(), cx.merged.variables.clone());
+    for file in service.node.items_at("env_file")? {
+        let path = file.required("path")?.path()?;
+        if !path.exists() && !file.find("required").map_or(Ok(true), Node::flag)? {
+            continue;
+        }
+        let text = read::text(&path, &file.place)?;
+        let is_raw = file.find("format").map_or(Ok(false), |format| format.choice(&[("raw", true)]))?;
+        let found = if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };
+        all.extend(found.iter().map(|(name, value)| (name.clone(), file.with_text(value))));
+        known.extend(found.into_iter().filter(|(name, _)| !cx.merged.variables.contains_key(name)));
+    }
+    Ok(all)
+}
+
+fn looks_secret(name: &str, value: &str) -> bool {
+    let name = name.to_uppercase();
+    let by_name = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "SALT"]
+        .iter()
+        .any(|word| name.contains(word));
+    let login = value.split_once("://").and_then(|(_, rest)| rest.split_once('@'));
+    (by_name && !name.ends_with("_FILE") && !value.is_empty())
+        || login.is_some_and(|(login, _)| login.contains(':'))
+}

@@ -1,0 +1,166 @@
+//! The services of a project: which of them run, and in which order.
+
+use super::mounts::{self, Mount};
+use super::{Context, keys};
+use crate::Condition;
+use crate::node::Node;
+use crate::report::{Result, meant};
+
+pub(super) struct Service<'a> {
+    pub(super) name: &'a str,
+    pub(super) node: &'a Node,
+    /// Whether the chosen profiles let it run.
+    pub(super) is_active: bool,
+    /// Whether another service waits for its end.
+    pub(super) ends: bool,
+    pub(super) dependencies: Vec<Dependency<'a>>,
+    pub(super) mounts: Vec<Mount<'a>>,
+}
+
+/// One service names another one.
+pub(super) struct Dependency<'a> {
+    pub(super) on: &'a str,
+    pub(super) node: &'a Node,
+    pub(super) condition: Condition,
+    pub(super) required: bool,
+    /// Whether both use the same network interface or see the same processes.
+    pub(super) shares_task: bool,
+}
+
+const CONDITIONS: [(&str, Condition); 3] = [
+    ("service_started", Condition::Started),
+    ("service_healthy", Condition::Healthy),
+    ("service_completed_successfully", Condition::Completed),
+];
+
+/// The services of all profiles. Each comes after those that it depends on.
+pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
+    let root = &cx.merged.root;
+    let written = root.entries_at("services")?.iter();
+    let services: Vec<_> = written.map(|(name, node)| read(cx, name, node)).collect::<Result<_>>()?;
+    check_profiles(cx, &services)?;
+    for service in services.iter().filter(|service| service.is_active) {
+        for dependency in &service.dependencies {
+            cx.report.keep(check_dependency(dependency, &services));
+        }
+    }
+    let mut services = in_order(services, Service::dependency_on, |cycle| {
+        let names: Vec<_> = cycle.iter().map(|service| service.name).collect();
+        format!("the services wait for each other in a cycle: {}", names.join(" -> "))
+    })?;
+    for at in 0..services.len() {
+        let mut all = services.iter().flat_map(|service| &service.dependencies);
+        let ends = all.any(|need| need.on == services[at].name && need.condition == Condition::Completed);
+        let borrowed = mounts::borrowed(&services[at], &services)?;
+        services[at].ends = ends;
+        services[at].mounts.extend(borrowed);
+    }
+    Ok(services)
+}
+
+impl<'a> Service<'a> {
+    /// Where this service names another one that it waits for.
+    pub(super) fn dependency_on(&self, other: &Service<'a>) -> Option<&'a Node> {
+        self.dependencies.iter().find(|need| need.on == other.name).map(|need| need.node)
+    }
+}
+
+/// Sorts items so that each comes after those that it waits for. `describe` makes the message for a cycle.
+pub(super) fn in_order<'n, T>(
+    mut left: Vec<T>,
+    waits_for: impl Fn(&T, &T) -> Option<&'n Node>,
+    describe: impl Fn(&[&T]) -> String,
+) -> Result<Vec<T>> {
+    let mut sorted = Vec::new();
+    while !left.is_empty() {
+        let awaited =
+            |at: usize| (0..left.len()).find_map(|next| Some((next, waits_for(&left[at], &left[next])?)));
+        // The way from the first item ends at one that waits for nothing, or meets itself.
+        let (mut way, mut at) = (Vec::new(), 0);
+        while let Some((next, node)) = awaited(at) {
+            way.push(at);
+            if let Some(begin) = way.iter().position(|seen| *seen == next) {
+                let cycle: Vec<_> = way[begin..].iter().chain([&next]).map(|at| &left[*at]).collect();
+                return Err(node.remark(describe(&cycle)));
+            }
+            at = next;
+        }
+        sorted.push(left.remove(at));
+    }
+    Ok(sorted)
+}
+
+fn read<'a>(cx: &mut Context<'a>, name: &'a str, node: &'a Node) -> Result<Service<'a>> {
+    let own = profiles(node)?;
+    let is_active = own.is_empty()
+        || cx.merged.profiles.iter().any(|chosen| chosen == "*" || own.contains(&chosen.as_str()));
+    if is_active {
+        keys::check_service(node, cx.report);
+    }
+    Ok(Service {
+        name,
+        node,
+        is_active,
+        ends: false,
+        dependencies: dependencies(node)?,
+        mounts: mounts::of(node)?,
+    })
+}
+
+fn profiles(service: &Node) -> Result<Vec<&str>> {
+    service.items_at("profiles")?.iter().map(Node::text).collect()
+}
+
+fn check_profiles(cx: &Context<'_>, services: &[Service<'_>]) -> Result {
+    let node = cx.merged.root.required("services")?;
+    let known: std::collections::BTreeSet<_> =
+        services.iter().flat_map(|service| profiles(service.node)).flatten().collect();
+    if let Some(unknown) =
+        cx.merged.profiles.iter().find(|name| *name != "*" && !known.contains(name.as_str()))
+    {
+        return Err(node.remark(format!("no service has the profile {unknown:?}{}", meant(unknown, known))));
+    }
+    match services.iter().any(|service| service.is_active) {
+        true => Ok(()),
+        false => Err(node.remark("no service would run; add one, or choose some with --profile")),
+    }
+}
+
+fn dependencies(service: &Node) -> Result<Vec<Dependency<'_>>> {
+    let plain =
+        |on, node| Dependency { on, node, condition: Condition::Started, required: true, shares_task: false };
+    let mut found = Vec::new();
+    for (on, node) in service.entries_at("depends_on")? {
+        let condition =
+            node.find("condition").map_or(Ok(Condition::Started), |word| word.choice(&CONDITIONS))?;
+        let required = node.find("required").map_or(Ok(true), Node::flag)?;
+        found.push(Dependency { condition, required, ..plain(on.as_str(), node) });
+    }
+    for node in service.items_at("links")?.iter().chain(service.items_at("volumes_from")?) {
+        found.push(plain(node.text()?.split(':').next().unwrap_or_default(), node));
+    }
+    for node in ["network_mode", "pid"].into_iter().filter_map(|key| service.find(key)) {
+        found.extend(
+            node.text()?
+                .strip_prefix("service:")
+                .map(|on| Dependency { shares_task: true, ..plain(on, node) }),
+        );
+    }
+    Ok(found)
+}
+
+fn check_dependency(
+    Dependency { on, node, required, .. }: &Dependency<'_>,
+    services: &[Service<'_>],
+) -> Result {
+    match services.iter().find(|other| other.name == *on) {
+        None => Err(node.remark(format!(
+            "there is no service {on:?}{}",
+            meant(on, services.iter().map(|other| other.name))
+        ))),
+        Some(other) if *required && !other.is_active => {
+            Err(node.remark(format!("{on} runs only with --profile {}", profiles(other.node)?.join(" or "))))
+        }
+        Some(_) => Ok(()),
+    }
+}

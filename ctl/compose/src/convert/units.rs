@@ -1,0 +1,93 @@
+//! Converts single values from the way Compose writes them to the way manifests do.
+
+use crate::node::{Node, Value};
+use crate::report::Result;
+use std::time::Duration;
+
+/// Converts a value. Null means that the field is left out.
+pub(super) type Unit = fn(&Node) -> Result<Node>;
+
+pub(super) fn text(node: &Node) -> Result<Node> {
+    Ok(match node.text()? {
+        "" => node.with(Value::Null),
+        text => node.with_text(text),
+    })
+}
+
+pub(super) fn flag(node: &Node) -> Result<Node> {
+    Ok(node.with_plain(node.flag()?))
+}
+
+pub(super) fn number(node: &Node) -> Result<Node> {
+    Ok(node.with_plain(node.number()?))
+}
+
+/// A number of which 0 and -1 mean that there is no limit.
+pub(super) fn limit(node: &Node) -> Result<Node> {
+    if matches!(node.text()?, "0" | "-1") { Ok(node.with(Value::Null)) } else { number(node) }
+}
+
+pub(super) fn time(node: &Node) -> Result<Node> {
+    Ok(with_time(node, duration(node)?))
+}
+
+pub(super) fn duration(node: &Node) -> Result<Duration> {
+    humantime::parse_duration(node.text()?).map_err(|_| node.remark("expected a time such as 10s or 1m30s"))
+}
+
+pub(super) fn with_time(node: &Node, time: Duration) -> Node {
+    node.with_text(humantime::format_duration(time).to_string())
+}
+
+/// `0.5` becomes `500m`.
+pub(super) fn cpus(node: &Node) -> Result<Node> {
+    match scaled(node.text()?, 1000.0) {
+        None => Err(node.remark("expected a number of processors such as 0.5")),
+        Some(0) => Ok(node.with(Value::Null)),
+        Some(millis) => Ok(node.with_text(format!("{millis}m"))),
+    }
+}
+
+/// `1.5g` becomes `1536Mi`. All of Docker's units are powers of 1024.
+pub(super) fn bytes(node: &Node) -> Result<Node> {
+    let text = node.text()?.to_lowercase();
+    let (amount, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let power = ["", "k", "m", "g", "t"]
+        .into_iter()
+        .zip(0..)
+        .find(|(known, _)| *known == unit.trim_end_matches(['b', 'i']));
+    match power.and_then(|(_, power)| scaled(amount.trim(), 1024f64.powi(power))) {
+        None => Err(node.remark("expected a size such as 512m or 2g")),
+        Some(0) => Ok(node.with(Value::Null)),
+        Some(bytes) if bytes.is_multiple_of(1 << 20) => Ok(node.with_text(format!("{}Mi", bytes >> 20))),
+        Some(bytes) => Ok(node.with_plain(bytes)),
+    }
+}
+
+fn scaled(number: &str, factor: f64) -> Option<u64> {
+    format!("{:.0}", number.parse::<f64>().ok()? * factor).parse().ok()
+}
+
+/// The permissions of a file. Only a number without quotes and without a leading zero is decimal.
+pub(super) fn mode(node: &Node) -> Result<Node> {
+    let text = node.text()?;
+    let radix = if matches!(node.value, Value::Plain(_)) && !text.starts_with('0') { 10 } else { 8 };
+    let mode = u32::from_str_radix(text.trim_start_matches("0o"), radix);
+    Ok(node.with_text(format!("{:04o}", mode.map_err(|_| node.remark("expected permissions such as 0440"))?)))
+}
+
+/// `cap_net_raw` becomes `NET_RAW`.
+pub(super) fn capabilities(node: &Node) -> Result<Node> {
+    let name = |item: &Node| Ok(item.with_text(item.text()?.to_uppercase().trim_start_matches("CAP_")));
+    Ok(node.with(Value::List(node.items()?.iter().map(name).collect::<Result<_>>()?)))
+}
+
+/// The words of a command. A single text is split as a shell would do it.
+pub(super) fn words(node: &Node) -> Result<Vec<String>> {
+    let Ok(line) = node.text() else {
+        return node.items()?.iter().map(|word| Ok(word.text()?.into())).collect();
+    };
+    // For shlex a # begins a comment, for Docker it doesn't. No command can contain a NUL.
+    let words = shlex::split(&line.replace('#', "\0")).ok_or_else(|| node.remark("a quote isn't closed"))?;
+    Ok(words.iter().map(|word| word.replace('\0', "#")).collect())
+}

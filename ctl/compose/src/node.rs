@@ -1,0 +1,301 @@
+//! A tree of values that remember where they were written. Both Compose files and the manifests are such trees.
+
+use crate::report::{Remark, Result, meant};
+use serde::{Serialize, Serializer};
+use std::fmt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+/// A file that was read.
+#[derive(Debug, Default)]
+pub struct File {
+    /// The path, for messages.
+    pub name: String,
+    /// The absolute directory where the file's relative paths begin.
+    pub(crate) dir: PathBuf,
+}
+
+/// Where a value was written.
+#[derive(Debug, Clone, Default)]
+pub struct Place {
+    /// The file.
+    pub file: Arc<File>,
+    /// The line, counted from one. Zero means the whole file.
+    pub line: usize,
+    /// The column, counted from one.
+    pub column: usize,
+    /// The keys that lead to the value, such as `services.web.ports[0]`.
+    pub field: String,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Node {
+    pub(crate) value: Value,
+    /// The place of the value's key, if it has one.
+    pub(crate) place: Place,
+    pub(crate) merging: Merging,
+}
+
+#[derive(Clone, Default)]
+pub(crate) enum Value {
+    #[default]
+    Null,
+    Text(String),
+    /// A single value without quotes: a number, `true`, `false`, or else a text.
+    Plain(String),
+    List(Vec<Node>),
+    Map(Vec<(String, Node)>),
+}
+
+/// What a value does to the value that an earlier file has for its key.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Merging {
+    #[default]
+    Merge,
+    /// `!override`: replaces the earlier value.
+    Override,
+    /// `!reset`: removes the earlier value.
+    Reset,
+}
+
+impl Place {
+    /// The place of a whole file.
+    pub(crate) fn of(path: &Path) -> Place {
+        Place { file: Arc::new(File { name: shown(path), ..File::default() }), ..Place::default() }
+    }
+
+    pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
+        Remark { place: self.clone(), text: text.into() }
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.file.name)?;
+        if self.line > 0 {
+            write!(f, ":{}", self.line)?;
+        }
+        if self.field.is_empty() { Ok(()) } else { write!(f, ": {}", self.field.escape_debug()) }
+    }
+}
+
+/// Reading.
+impl Node {
+    pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
+        self.place.remark(text)
+    }
+
+    pub(crate) fn is_null(&self) -> bool {
+        matches!(self.value, Value::Null)
+    }
+
+    /// The value of one key, even if it is null.
+    pub(crate) fn get(&self, key: &str) -> Option<&Node> {
+        self.entries().ok()?.iter().find(|(name, _)| name == key).map(|(_, node)| node)
+    }
+
+    /// The value at keys that are joined by dots, unless it is null.
+    pub(crate) fn find(&self, path: &str) -> Option<&Node> {
+        path.split('.').try_fold(self, Node::get).filter(|node| !node.is_null())
+    }
+
+    pub(crate) fn required(&self, key: &str) -> Result<&Node> {
+        self.find(key).ok_or_else(|| self.remark(format!("`{key}` is missing")))
+    }
+
+    /// The value at a path such as `a.b[0].c`, or else its nearest parent.
+    pub(crate) fn nearest(&self, path: &str) -> &Node {
+        let mut node = self;
+        for step in path.split(['.', '[', ']']).filter(|step| !step.is_empty()) {
+            let item = || node.items().ok()?.get(step.parse::<usize>().ok()?);
+            let Some(child) = node.get(step).or_else(item) else { break };
+            node = child;
+        }
+        node
+    }
+
+    pub(crate) fn text(&self) -> Result<&str> {
+        match &self.value {
+            Value::Text(text) | Value::Plain(text) => Ok(text),
+            Value::Null => Err(self.remark("has no value")),
+            Value::List(_) | Value::Map(_) => Err(self.remark("expected a single value")),
+        }
+    }
+
+    pub(crate) fn items(&self) -> Result<&[Node]> {
+        match &self.value {
+            Value::List(items) => Ok(items),
+            Value::Null => Ok(&[]),
+            _ => Err(self.remark("expected a list: one `- item` per line")),
+        }
+    }
+
+    pub(crate) fn entries(&self) -> Result<&[(String, Node)]> {
+        match &self.value {
+            Value::Map(entries) => Ok(entries),
+            Value::Null => Ok(&[]),
+            _ => Err(self.remark("expected keys: one `name: value` per line")),
+        }
+    }
+
+    pub(crate) fn flag(&self) -> Result<bool> {
+        match self.text()?.to_lowercase().as_str() {
+            "true" | "yes" | "y" | "on" => Ok(true),
+            "false" | "no" | "n" | "off" => Ok(false),
+            _ => Err(self.remark("expected true or false")),
+        }
+    }
+
+    pub(crate) fn number(&self) -> Result<u64> {
+        self.text()?.parse().map_err(|_| self.remark("expected a whole number, zero or more"))
+    }
+
+    /// What a word means, by a table.
+    pub(crate) fn choice<T: Copy>(&self, table: &[(&str, T)]) -> Result<T> {
+        let word = self.text()?;
+        let found = table.iter().find(|(known, _)| *known == word).map(|(_, meaning)| *meaning);
+        let known = table.iter().map(|(known, _)| *known);
+        found.ok_or_else(|| self.remark(format!("{word:?} is not known{}", meant(word, known))))
+    }
+
+    /// The absolute path that this value names. `~` is the user's home.
+    pub(crate) fn path(&self) -> Result<PathBuf> {
+        let path = Path::new(self.text()?);
+        let at_home = path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+        Ok(cleaned(&at_home.unwrap_or_else(|| self.place.file.dir.join(path))))
+    }
+
+    pub(crate) fn text_at(&self, path: &str) -> Result<Option<&str>> {
+        self.find(path).map(Node::text).transpose()
+    }
+
+    pub(crate) fn items_at(&self, path: &str) -> Result<&[Node]> {
+        self.find(path).map_or(Ok(&[]), Node::items)
+    }
+
+    pub(crate) fn entries_at(&self, path: &str) -> Result<&[(String, Node)]> {
+        self.find(path).map_or(Ok(&[]), Node::entries)
+    }
+
+    pub(crate) fn is_on(&self, path: &str) -> Result<bool> {
+        self.find(path).map_or(Ok(false), Node::flag)
+    }
+}
+
+/// Writing. A value that is made from another one has its place.
+impl Node {
+    pub(crate) fn with(&self, value: Value) -> Node {
+        Node { value, place: self.place.clone(), merging: Merging::Merge }
+    }
+
+    pub(crate) fn with_text(&self, text: impl Into<String>) -> Node {
+        self.with(Value::Text(text.into()))
+    }
+
+    pub(crate) fn with_plain(&self, value: impl ToString) -> Node {
+        self.with(Value::Plain(value.to_string()))
+    }
+
+    pub(crate) fn with_texts(&self, texts: impl IntoIterator<Item = impl Into<String>>) -> Node {
+        self.with(Value::List(texts.into_iter().map(|text| self.with_text(text)).collect()))
+    }
+
+    pub(crate) fn with_keys(&self, entries: &[(&str, &str)]) -> Node {
+        self.with(Value::Map(
+            entries.iter().map(|(key, text)| ((*key).into(), self.with_text(*text))).collect(),
+        ))
+    }
+
+    /// Sets the value at keys that are joined by dots.
+    pub(crate) fn set(&mut self, path: &str, node: Node) {
+        *self.slot_at(path) = node;
+    }
+
+    /// Adds an item to the list at keys that are joined by dots.
+    pub(crate) fn push(&mut self, path: &str, item: Node) {
+        let list = self.slot_at(path);
+        match &mut list.value {
+            Value::List(items) => items.push(item),
+            _ => *list = Node { place: item.place.clone(), ..list.with(Value::List(vec![item])) },
+        }
+    }
+
+    pub(crate) fn slot_at(&mut self, path: &str) -> &mut Node {
+        path.split('.').fold(self, Node::slot)
+    }
+
+    /// The value of one key. A missing key is added with null.
+    pub(crate) fn slot(&mut self, key: &str) -> &mut Node {
+        let null = self.with(Value::Null);
+        if !matches!(self.value, Value::Map(_)) {
+            self.value = Value::Map(Vec::new());
+        }
+        let Value::Map(entries) = &mut self.value else { unreachable!("it was just made a map") };
+        let at = entries.iter().position(|(name, _)| name == key).unwrap_or_else(|| {
+            entries.push((key.into(), null));
+            entries.len() - 1
+        });
+        &mut entries[at].1
+    }
+
+    pub(crate) fn remove(&mut self, key: &str) -> Option<Node> {
+        let Value::Map(entries) = &mut self.value else { return None };
+        let at = entries.iter().position(|(name, _)| name == key)?;
+        Some(entries.remove(at).1)
+    }
+
+    pub(crate) fn children_mut(&mut self) -> Vec<&mut Node> {
+        match &mut self.value {
+            Value::List(items) => items.iter_mut().collect(),
+            Value::Map(entries) => entries.iter_mut().map(|(_, node)| node).collect(),
+            Value::Null | Value::Text(_) | Value::Plain(_) => Vec::new(),
+        }
+    }
+}
+
+impl PartialEq for Node {
+    /// Compares what is written, wherever and with whichever quotes.
+    fn eq(&self, other: &Node) -> bool {
+        match (&self.value, &other.value) {
+            (Value::Null, Value::Null) => true,
+            (Value::Text(a) | Value::Plain(a), Value::Text(b) | Value::Plain(b)) => a == b,
+            (Value::List(a), Value::List(b)) => a == b,
+            (Value::Map(a), Value::Map(b)) => a == b,
+            _ => false,
+        }
+    }
+}
+
+impl Serialize for Node {
+    fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+        match &self.value {
+            Value::Null => to.serialize_none(),
+            Value::Text(text) => to.serialize_str(text),
+            Value::Plain(text) => match (text.parse(), text.parse()) {
+                (Ok(number), _) => to.serialize_u64(number),
+                (_, Ok(flag)) => to.serialize_bool(flag),
+                _ => to.serialize_str(text),
+            },
+            Value::List(items) => to.collect_seq(items),
+            Value::Map(entries) => to.collect_map(entries.iter().map(|(key, node)| (key, node))),
+        }
+    }
+}
+
+/// An absolute path without `.`, `..` and a last slash. Links aren't followed.
+pub(crate) fn cleaned(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::ParentDir => drop(clean.pop()),
+            other => clean.push(other),
+        }
+    }
+    clean
+}
+
+/// A path for messages: without the working directory.
+pub(crate) fn shown(path: &Path) -> String {
+    let here = std::env::current_dir().unwrap_or_default();
+    path.strip_prefix(here).unwrap_or(path).display().to_string()
+}

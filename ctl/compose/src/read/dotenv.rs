@@ -1,0 +1,114 @@
+//! Reads files of variables (Compose specification, "Env_file format"). No message contains a part of a value.
+
+use super::variables::expand;
+use crate::Variables;
+use crate::node::Place;
+use crate::report::Result;
+use std::path::Path;
+
+/// The variables of a file. Values may use `outer` variables, and those of earlier lines.
+pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variables> {
+    let text = text.replace("\r\n", "\n");
+    let (mut found, mut known) = (Variables::new(), outer.clone());
+    let mut rest = text.trim_start();
+    while !rest.is_empty() {
+        let before = &text[..text.len() - rest.len()];
+        let place = || Place { line: before.matches('\n').count() + 1, column: 1, ..Place::of(path) };
+        if let Some((name, value)) =
+            statement(&mut rest, &known).map_err(|problem| place().remark(problem))?
+        {
+            known.entry(name.clone()).insert_entry(outer.get(&name).unwrap_or(&value).clone());
+            found.insert(name, value);
+        }
+        rest = rest.trim_start();
+    }
+    Ok(found)
+}
+
+/// The variables of a file with `format: raw`, in which quotes and dollar signs mean nothing.
+pub(crate) fn parse_raw(text: &str) -> Variables {
+    let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
+    lines.filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into())).collect()
+}
+
+/// Takes one comment or one variable from the beginning of a text.
+fn statement(rest: &mut &str, known: &Variables) -> std::result::Result<Option<(String, String)>, String> {
+    if rest.starts_with('#') {
+        take_until(rest, &['\n']);
+        return Ok(None);
+    }
+    let name = take_until(rest, &['=', ':', '\n']).trim_start_matches("export ").trim();
+    if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)) {
+        return Err("expected NAME=value".into());
+    }
+    let Some(after) = rest.strip_prefix(['=', ':']) else {
+        return Ok(known.get(name).map(|value| (name.into(), value.clone())));
+    };
+    *rest = after.trim_start_matches([' ', '\t']);
+    let written = match rest.chars().next() {
+        Some(quote @ ('"' | '\'')) => {
+            quoted(rest, quote).ok_or(format!("the value of {name} has no closing quote"))?
+        }
+        _ => take_until(rest, &['\n']).split(" #").next().unwrap_or_default().trim_end().into(),
+    };
+    // What follows a dollar sign may be the rest of a password.
+    let unset = |_| {
+        format!(
+            "the value of {name} uses a variable that isn't set; if it means a dollar sign, put it into 'single quotes'"
+        )
+    };
+    Ok(Some((name.into(), expand(&written, known).map_err(unset)?)))
+}
+
+fn take_until<'t>(rest: &mut &'t str, ends: &[char]) -> &'t str {
+    let (taken, left) = rest.split_at(rest.find(ends).unwrap_or(rest.len()));
+    *rest = left;
+    taken
+}
+
+/// Takes a value in quotes, which may have several lines. Dollar signs that begin no variable are doubled.
+fn quoted(rest: &mut &str, quote: char) -> Option<String> {
+    let (mut chars, mut value) = (rest[1..].chars(), String::new());
+    loop {
+        match chars.next()? {
+            c if c == quote => break,
+            '$' if quote == '\'' => value.push_str("$$"),
+            '\\' => match (quote, chars.next()?) {
+                (_, c) if c == quote => value.push(c),
+                ('"', 'n') => value.push('\n'),
+                ('"', 'r') => value.push('\r'),
+                ('"', 't') => value.push('\t'),
+                ('"', '\\') => value.push('\\'),
+                ('"', '$') => value.push_str("$$"),
+                (_, '$') => value.push_str("\\$$"),
+                (_, c) => value.extend(['\\', c]),
+            },
+            c => value.push(c),
+        }
+    }
+    *rest = chars.as_str();
+    Some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_forms() {
+        let outer = Variables::from([("OUTER".into(), "o".into())]);
+        for (text, wanted) in [
+            ("# A=1\n\nexport A = b c # d\r\n", "b c"),
+            ("A=b#c", "b#c"),
+            ("A: b", "b"),
+            ("A=\nB=1", ""),
+            ("B=1\nOUTER=x\nA=\"$B$OUTER\\t\\$B\\\"\" # c", "1o\t$B\""),
+            ("A='$B\\t\n\\''", "$B\\t\n'"),
+            ("\nA=\"b", ".env:2: the value of A has no closing quote"),
+            ("A=1\nhunter 2", ".env:2: expected NAME=value"),
+        ] {
+            let found = parse(Path::new(".env"), text, &outer);
+            assert_eq!(found.map_or_else(|problem| problem.to_string(), |found| found["A"].clone()), wanted);
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Rewrites the short forms of a service's keys as long forms. Merging and converting then know only one form.
+
+use crate::node::{Node, Value, cleaned};
+use crate::report::{Report, Result};
+use std::path::Path;
+
+/// Rewrites one value.
+type Rewrite = fn(&mut Node) -> Result;
+
+const FORMS: &[(&str, Rewrite)] = &[
+    ("build", |node| under(node, "context")),
+    ("extends", |node| under(node, "service")),
+    ("build.args", |node| pairs(node, &['='])),
+    ("environment", |node| pairs(node, &['='])),
+    ("labels", |node| pairs(node, &['='])),
+    ("deploy.labels", |node| pairs(node, &['='])),
+    ("sysctls", |node| pairs(node, &['='])),
+    ("extra_hosts", |node| pairs(node, &['=', ':'])),
+    ("networks", |node| pairs(node, &[])),
+    ("depends_on", depends_on),
+    ("tmpfs", |node| each(node, |_| Ok(()))),
+    ("env_file", |node| each(node, |item| under(item, "path"))),
+    ("secrets", |node| each(node, |item| granted(item, "/run/secrets"))),
+    ("configs", |node| each(node, |item| granted(item, "/"))),
+    ("volumes", |node| each(node, volume)),
+    ("ports", |node| each(node, port)),
+];
+
+pub(super) fn rewrite(service: &mut Node, report: &mut Report) {
+    for (path, rewrite) in FORMS {
+        if service.find(path).is_some() {
+            report.keep(rewrite(service.slot_at(path)));
+        }
+    }
+}
+
+/// `x` becomes `{ key: x }`.
+fn under(node: &mut Node, key: &str) -> Result {
+    if node.entries().is_err() {
+        node.value = node.with_keys(&[(key, node.text()?)]).value;
+    }
+    Ok(())
+}
+
+/// `[a=b, c]` becomes `{ a: b, c: null }`.
+fn pairs(node: &mut Node, separators: &[char]) -> Result {
+    let Ok(items) = node.items() else { return node.entries().map(drop) };
+    let mut map = node.with_keys(&[]);
+    for item in items {
+        match item.text()?.split_once(separators) {
+            Some((key, value)) => *map.slot(key) = item.with_text(value),
+            None => *map.slot(item.text()?) = item.with(Value::Null),
+        }
+    }
+    node.value = map.value;
+    Ok(())
+}
+
+fn depends_on(node: &mut Node) -> Result {
+    let is_short = node.items().is_ok();
+    pairs(node, &[])?;
+    for need in node.children_mut().into_iter().filter(|_| is_short) {
+        *need = need.with_keys(&[("condition", "service_started"), ("required", "true")]);
+    }
+    Ok(())
+}
+
+/// Rewrites each item of a list. A single value becomes a list first.
+fn each(node: &mut Node, rewrite: Rewrite) -> Result {
+    if let Ok(text) = node.text() {
+        node.value = node.with_texts([text]).value;
+    }
+    node.items()?;
+    node.children_mut().into_iter().try_for_each(rewrite)
+}
+
+/// A secret or a config gets an absolute `target`.
+fn granted(item: &mut Node, dir: &str) -> Result {
+    under(item, "source")?;
+    let target = item.find("target").unwrap_or(item.required("source")?);
+    item.set("target", absolute(target, dir)?);
+    Ok(())
+}
+
+fn absolute(path: &Node, dir: &str) -> Result<Node> {
+    Ok(path.with_text(cleaned(&Path::new(dir).join(path.text()?)).to_string_lossy()))
+}
+
+/// `[SOURCE:]TARGET[:OPTIONS]`
+fn volume(item: &mut Node) -> Result {
+    if let Ok(text) = item.text() {
+        let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
+            [target] => ("", target, "rw"),
+            [source, target] if !source.is_empty() => (source, target, "rw"),
+            [source, target, options] if !source.is_empty() => (source, target, options),
+            _ => return Err(item.remark("write SOURCE:TARGET or SOURCE:TARGET:ro")),
+        };
+        let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
+        let mut long = item.with_keys(&[("type", kind), ("source", source), ("target", target)]);
+        for option in options.split(',') {
+            match option {
+                "ro" => long.set("read_only", item.with_plain(true)),
+                "shared" | "rshared" | "slave" | "rslave" => {
+                    long.set("bind.propagation", item.with_text(option))
+                }
+                "rw" | "z" | "Z" | "nocopy" | "cached" | "delegated" | "consistent" | "private"
+                | "rprivate" => {}
+                _ => return Err(item.remark(format!("{option:?} is no option of a volume; write ro or rw"))),
+            }
+        }
+        *item = long;
+    }
+    item.set("target", absolute(item.required("target")?, "/")?);
+    Ok(())
+}
+
+/// `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`
+fn port(item: &mut Node) -> Result {
+    let Ok(text) = item.text() else { return Ok(()) };
+    let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let parts = ["target", "published", "host_ip"].into_iter().zip(numbers.rsplitn(3, ':'));
+    let keys: Vec<_> = parts.chain([("protocol", protocol)]).filter(|(_, text)| !text.is_empty()).collect();
+    *item = item.with_keys(&keys);
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! Lays one tree over another (Compose specification, "Merge and override").
+
+use crate::node::{Merging, Node, Value};
+
+/// Changes `base` by what `over` says.
+pub(crate) fn merge(base: &mut Node, over: Node) {
+    merge_at("", base, over);
+}
+
+/// Removes what is marked `!reset`.
+pub(super) fn sweep(node: &mut Node) {
+    match &mut node.value {
+        Value::Map(entries) => entries.retain(|(_, value)| value.merging != Merging::Reset),
+        Value::List(items) => items.retain(|item| item.merging != Merging::Reset),
+        Value::Null | Value::Text(_) | Value::Plain(_) => {}
+    }
+    node.children_mut().into_iter().for_each(sweep);
+}
+
+fn merge_at(key: &str, base: &mut Node, over: Node) {
+    if over.merging != Merging::Merge || base.merging == Merging::Reset {
+        *base = over;
+        return;
+    }
+    match (&mut base.value, over.value) {
+        (Value::Map(_), Value::Map(entries)) => {
+            for (name, value) in entries {
+                match key {
+                    // A variable without a value means the caller's value, so null replaces, too.
+                    "environment" | "args" => *base.slot(&name) = value,
+                    _ => merge_at(&name, base.slot(&name), value),
+                }
+            }
+        }
+        (Value::List(items), Value::List(more)) if !matches!(key, "command" | "entrypoint" | "test") => {
+            more.into_iter().for_each(|item| add(key, items, item));
+        }
+        (Value::Map(_) | Value::List(_), Value::Null) if !matches!(key, "command" | "entrypoint") => {}
+        (_, value) => *base = Node { value, ..over },
+    }
+}
+
+/// Adds an item to a list, or replaces the item that is about the same thing.
+fn add(key: &str, items: &mut Vec<Node>, item: Node) {
+    let is_same = |other: &Node| match key {
+        "volumes" | "secrets" | "configs" => other.find("target") == item.find("target"),
+        _ => *other == item,
+    };
+    match items.iter().position(is_same) {
+        Some(at) => items[at] = item,
+        None => items.push(item),
+    }
+}

@@ -1,0 +1,228 @@
+//! Reads the files of a project, and makes one tree of them. This is Compose alone: nothing here knows Dray.
+
+pub(crate) mod dotenv;
+mod long;
+mod merge;
+mod variables;
+mod yaml;
+
+pub(crate) use merge::merge;
+
+use crate::node::{File, Node, Place, Value, cleaned, shown};
+use crate::report::{Report, Result, meant};
+use crate::{Options, Variables};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The size of the largest Compose file, or file of variables.
+const TEXT_BYTES_MAX: usize = 4 << 20;
+/// How long a chain of `extends` or `include` may be. A longer one is taken for a cycle.
+const CHAIN_MAX: usize = 32;
+const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+
+/// All files of a project as one.
+pub(crate) struct Merged {
+    pub(crate) name: String,
+    pub(crate) root: Node,
+    pub(crate) variables: Variables,
+    pub(crate) profiles: Vec<String>,
+}
+
+/// The Compose file of a directory and its override file, as far as they exist.
+pub fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let find = |infix: &str| {
+        let names =
+            [("compose", "yaml"), ("compose", "yml"), ("docker-compose", "yml"), ("docker-compose", "yaml")];
+        names
+            .iter()
+            .map(|(stem, ending)| dir.join(format!("{stem}{infix}.{ending}")))
+            .find(|path| path.is_file())
+    };
+    find("").map_or(Vec::new(), |main| [main].into_iter().chain(find(".override")).collect())
+}
+
+/// Whether a text is meant as a Compose file and not as a manifest, even if it has mistakes.
+pub fn is_compose(text: &str) -> bool {
+    let documents = yaml::documents(&Arc::default(), text);
+    let has = |key: &str| match &documents {
+        Ok(documents) => documents.iter().any(|document| document.get(key).is_some()),
+        Err(_) => text.lines().any(|line| line.split(':').next() == Some(key)),
+    };
+    let keys = ["services", "include", "version", "networks", "volumes", "secrets", "configs"];
+    !has("apiVersion") && !has("kind") && keys.into_iter().any(has)
+}
+
+pub(crate) fn project(files: &[(PathBuf, String)], options: &Options, report: &mut Report) -> Result<Merged> {
+    let dir = dir_of(files.first().map_or(Path::new("-"), |(path, _)| path))?;
+    let mut variables = with_files(&options.environment, &options.env_files, &dir)?;
+    let mut documents = Vec::new();
+    for (path, text) in files {
+        documents.extend(parse(path, text, &dir)?);
+    }
+    let chosen = options.name.as_ref().or(variables.get(NAME_VARIABLE)).filter(|name| !name.is_empty());
+    let name = match (chosen, documents.iter().rev().find_map(|document| document.find("name"))) {
+        (Some(name), _) => name.clone(),
+        (None, Some(name)) => variables::expand(name.text()?, &variables).map_err(|why| name.remark(why))?,
+        (None, None) => dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase(),
+    };
+    variables.insert(NAME_VARIABLE.into(), name.clone());
+    let profiles = match variables.get("COMPOSE_PROFILES").filter(|_| options.profiles.is_empty()) {
+        Some(list) => {
+            list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(Into::into).collect()
+        }
+        None => options.profiles.clone(),
+    };
+    let root = Reader { variables: &variables, report, includes: 0 }.merged(&documents)?;
+    Ok(Merged { name, root, variables, profiles })
+}
+
+/// Reads a file that is named at a place.
+pub(crate) fn bytes(path: &Path, most: usize, named_at: &Place) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(most as u64 + 1).read_to_end(&mut bytes));
+    read.map_err(|cause| named_at.remark(format!("can't read {}: {cause}", shown(path))))?;
+    if bytes.len() > most {
+        return Err(named_at.remark(format!("{} is larger than {} KiB", shown(path), most >> 10)));
+    }
+    Ok(bytes)
+}
+
+/// Reads a text file that is named at a place.
+pub(crate) fn text(path: &Path, named_at: &Place) -> Result<String> {
+    let text = String::from_utf8(bytes(path, TEXT_BYTES_MAX, named_at)?);
+    let text = text.map_err(|_| named_at.remark(format!("{} is not UTF-8 text", shown(path))))?;
+    Ok(text.trim_start_matches('\u{feff}').into())
+}
+
+fn dir_of(file: &Path) -> Result<PathBuf> {
+    let path = std::path::absolute(file)
+        .map_err(|cause| Place::of(file).remark(format!("can't find its directory: {cause}")))?;
+    Ok(cleaned(&path.join("..")))
+}
+
+fn parse(path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
+    yaml::documents(&Arc::new(File { name: shown(path), dir: dir.into() }), text)
+}
+
+/// The `outer` variables, and those of files that they lack. Without files, the directory's `.env` is read.
+fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variables> {
+    let usual = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
+    let mut all = outer.clone();
+    for path in files.iter().chain(&usual) {
+        let found = dotenv::parse(path, &text(path, &Place::of(path))?, &all)?;
+        all.extend(found.into_iter().filter(|(name, _)| !outer.contains_key(name)));
+    }
+    Ok(all)
+}
+
+/// Reads documents that have the same variables.
+struct Reader<'a> {
+    variables: &'a Variables,
+    report: &'a mut Report,
+    /// How many `include`s have led here.
+    includes: usize,
+}
+
+impl Reader<'_> {
+    fn merged(&mut self, documents: &[Node]) -> Result<Node> {
+        let mut root = Node::default();
+        for document in documents {
+            merge(&mut root, self.document(document)?);
+            merge::sweep(&mut root);
+        }
+        Ok(root)
+    }
+
+    fn document(&mut self, written: &Node) -> Result<Node> {
+        let mut own = written.with_keys(&[]);
+        for (key, value) in written.entries()?.iter().filter(|(key, _)| !key.starts_with("x-")) {
+            *own.slot(key) = value.clone();
+        }
+        variables::fill_in(&mut own, self.variables, self.report);
+        for (name, service) in written.entries_at("services")? {
+            *own.slot("services").slot(name) = self.service(written, service, 0)?;
+        }
+        let mut root = written.with_keys(&[]);
+        for entry in own.remove("include").unwrap_or_default().items()? {
+            let included = self.included(entry)?;
+            let known = |(name, service): &&(String, Node)| {
+                root.find("services").and_then(|all| all.get(name)).is_some_and(|other| other != service)
+            };
+            if let Some((name, _)) = included.entries_at("services")?.iter().find(known) {
+                return Err(entry.remark(format!("another included file has a service {name:?}, too")));
+            }
+            merge(&mut root, included);
+        }
+        merge(&mut root, own);
+        Ok(root)
+    }
+
+    /// A service of a document, with everything that it extends.
+    fn service(&mut self, document: &Node, written: &Node, chain: usize) -> Result<Node> {
+        let mut service = written.clone();
+        variables::fill_in(&mut service, self.variables, self.report);
+        // A variable that is still in a value would be split at its colon.
+        if self.report.is_fine() {
+            long::rewrite(&mut service, self.report);
+        }
+        self.inherit_variables(&mut service);
+        let Some(extends) = service.remove("extends").filter(|_| self.report.is_fine()) else {
+            return Ok(service);
+        };
+        if chain == CHAIN_MAX {
+            return Err(extends.remark("the services extend each other in a cycle"));
+        }
+        let other = extends.find("file").map(extended_file).transpose()?;
+        let document = other.as_ref().unwrap_or(document);
+        let (name, services) = (extends.required("service")?.text()?, document.entries_at("services")?);
+        let Some((_, base)) = services.iter().find(|(known, _)| known == name) else {
+            let hint = meant(name, services.iter().map(|(known, _)| known.as_str()));
+            return Err(extends.remark(format!("there is no service {name:?}{hint}")));
+        };
+        let mut base = self.service(document, base, chain + 1)?;
+        base.place = service.place.clone();
+        merge(&mut base, service);
+        Ok(base)
+    }
+
+    /// Gives the caller's values to the variables that a service only names.
+    fn inherit_variables(&self, service: &mut Node) {
+        for path in ["environment", "build.args"] {
+            if service.find(path).is_some()
+                && let Value::Map(entries) = &mut service.slot_at(path).value
+            {
+                for (name, node) in entries.iter_mut().filter(|(_, node)| node.is_null()) {
+                    node.value = self.variables.get(name).cloned().map_or(Value::Null, Value::Text);
+                }
+            }
+        }
+    }
+
+    /// The project that an entry of `include` names. It has its own directory and its own `.env`.
+    fn included(&mut self, entry: &Node) -> Result<Node> {
+        if self.includes == CHAIN_MAX {
+            return Err(entry.remark("the files include each other in a cycle"));
+        }
+        let files = paths(entry.find("path").unwrap_or(entry))?;
+        let first = files.first().ok_or_else(|| entry.remark("names no file"))?;
+        let dir = entry.find("project_directory").map_or_else(|| dir_of(first), Node::path)?;
+        let env_files = entry.find("env_file").map_or(Ok(Vec::new()), paths)?;
+        let variables = with_files(self.variables, &env_files, &dir)?;
+        let mut documents = Vec::new();
+        for path in &files {
+            documents.extend(parse(path, &text(path, &entry.place)?, &dir)?);
+        }
+        Reader { variables: &variables, report: self.report, includes: self.includes + 1 }.merged(&documents)
+    }
+}
+
+fn extended_file(file: &Node) -> Result<Node> {
+    let path = file.path()?;
+    Ok(parse(&path, &text(&path, &file.place)?, &dir_of(&path)?)?.into_iter().next().unwrap_or_default())
+}
+
+/// One path, or a list of paths.
+fn paths(node: &Node) -> Result<Vec<PathBuf>> {
+    node.items().unwrap_or(std::slice::from_ref(node)).iter().map(Node::path).collect()
+}

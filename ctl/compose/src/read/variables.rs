@@ -1,0 +1,107 @@
+//! Replaces `$NAME` and `${NAME:-default}` by values (Compose specification, "Interpolation").
+
+use crate::Variables;
+use crate::node::{Node, Value};
+use crate::report::Report;
+
+/// How many braces may be open at a time.
+const NESTING_MAX: usize = 32;
+
+/// Replaces the variables in all values of a tree. Keys stay as they are.
+pub(super) fn fill_in(node: &mut Node, variables: &Variables, report: &mut Report) {
+    if let Value::Text(text) | Value::Plain(text) = &mut node.value {
+        match expand(text, variables) {
+            Ok(expanded) => *text = expanded,
+            Err(problem) => report.refuse(node, problem),
+        }
+    }
+    node.children_mut().into_iter().for_each(|child| fill_in(child, variables, report));
+}
+
+/// Replaces the variables in a text. Unlike in Docker, a variable without a value or a default is an error.
+pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, String> {
+    let mut expanded = String::new();
+    while let Some((before, after)) = text.split_once('$') {
+        let (value, rest) = match (after.strip_prefix('{'), split_name(after)) {
+            (Some(inside), _) => {
+                let end = closing_brace(inside).ok_or("`${` has no `}`; write $$ for a dollar sign")?;
+                (braced(&inside[..end], variables)?, &inside[end + 1..])
+            }
+            (None, ("", rest)) => ("$".into(), rest.strip_prefix('$').unwrap_or(rest)),
+            (None, (name, rest)) => (braced(name, variables)?, rest),
+        };
+        expanded.extend([before, &value]);
+        text = rest;
+    }
+    Ok(expanded + text)
+}
+
+fn split_name(text: &str) -> (&str, &str) {
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
+    text.split_at(if text.starts_with(|c: char| c.is_ascii_digit()) { 0 } else { end })
+}
+
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut open = 0;
+    for (at, c) in text.char_indices() {
+        match c {
+            '}' if open == 0 => return Some(at),
+            '}' => open -= 1,
+            '{' if open == NESTING_MAX => return None,
+            '{' => open += 1,
+            _ => {}
+        }
+    }
+    None
+}
+
+/// The value of what stands between `${` and `}`.
+fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
+    const FORMS: &str =
+        "write ${NAME}, ${NAME:-default}, ${NAME:?message} or ${NAME:+text}, or $$ for a dollar sign";
+    let (name, rest) = split_name(inside);
+    // After a colon, an empty value counts as none.
+    let value = variables.get(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
+    match (rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1), value) {
+        _ if name.is_empty() => Err(FORMS.into()),
+        (None, Some(value)) if rest.is_empty() => Ok(value.clone()),
+        (None, None) if rest.is_empty() => Err(format!(
+            "the variable {name} isn't set; set it in the environment or in .env, or write ${{{name}:-}} if it may be \
+             empty, or $$ for a dollar sign"
+        )),
+        (Some(("-" | "?", _)), Some(value)) => Ok(value.clone()),
+        (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => expand(text, variables),
+        (Some(("+", _)), None) => Ok(String::new()),
+        (Some(("?", text)), None) => {
+            Err(format!("the variable {name} needs a value: {}", expand(text, variables)?))
+        }
+        _ => Err(FORMS.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_forms() {
+        let variables = Variables::from([("A".into(), "a$B".into()), ("EMPTY".into(), String::new())]);
+        for (text, wanted) in [
+            ("$A-${A}_", Some("a$B-a$B_")),
+            ("$$A $1 $ ü$", Some("$A $1 $ ü$")),
+            ("${EMPTY-x}|${EMPTY:-x}|${NO-x}", Some("|x|x")),
+            ("${EMPTY+x}|${EMPTY:+x}|${NO+x}", Some("x||")),
+            ("${NO:-${NO:-{1}}}}", Some("{1}}")),
+            ("${A:-$NO}${EMPTY?x}", Some("a$B")),
+            ("$NO", None),
+            ("${EMPTY:?x}", None),
+            ("${A", None),
+            ("${}", None),
+            ("${A:}", None),
+            ("${Aü}", None),
+            ("${A/a/b}", None),
+        ] {
+            assert_eq!(expand(text, &variables).ok().as_deref(), wanted, "{text}");
+        }
+    }
+}

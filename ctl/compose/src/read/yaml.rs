@@ -1,0 +1,159 @@
+//! Turns YAML into a tree. Aliases and `<<` are replaced by what they stand for.
+
+use crate::node::{File, Merging, Node, Place, Value};
+use crate::report::Result;
+use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// How large a tree may become, in bytes. What aliases repeat counts each time.
+const TREE_BYTES_MAX: usize = 16 << 20;
+/// How deep values may lie in each other.
+const DEPTH_MAX: usize = 32;
+
+/// The documents of a file, without empty ones.
+pub(super) fn documents(file: &Arc<File>, text: &str) -> Result<Vec<Node>> {
+    let place = |marker: &Marker| Place {
+        file: Arc::clone(file),
+        line: marker.line(),
+        column: marker.col() + 1,
+        field: String::new(),
+    };
+    let mut builder = Builder::default();
+    for event in Parser::new_from_str(text) {
+        let (event, span) = event.map_err(|error| {
+            let place = place(error.marker());
+            match tab_near(&place, text) {
+                Some(tab) => tab.remark("this line is indented with a tab; YAML allows only spaces"),
+                None => place.remark(format!("this is not YAML: {}", error.info())),
+            }
+        })?;
+        builder.take_in(&event, place(&span.start))?;
+    }
+    builder.documents.retain(|document| !document.is_null());
+    builder.documents.iter_mut().try_for_each(|document| name_fields(document, "", 0))?;
+    Ok(builder.documents)
+}
+
+/// A tab in the indentation of a line or of the next one. The parser may name the value before the tab.
+fn tab_near(place: &Place, text: &str) -> Option<Place> {
+    let mut lines = text.lines().zip(1..).skip(place.line.saturating_sub(1)).take(2);
+    lines.find_map(|(text, line)| {
+        let at = text.chars().take_while(|c| c.is_whitespace()).position(|c| c == '\t')?;
+        Some(Place { line, column: at + 1, ..place.clone() })
+    })
+}
+
+#[derive(Default)]
+struct Builder {
+    documents: Vec<Node>,
+    open: Vec<Open>,
+    /// The values that have an anchor, with their sizes.
+    anchors: BTreeMap<usize, (Node, usize)>,
+    bytes: usize,
+}
+
+/// A value that isn't complete yet.
+struct Open {
+    node: Node,
+    /// The items of a list; or the keys and values of a map, in turns.
+    children: Vec<Node>,
+    anchor: Option<usize>,
+    bytes_before: usize,
+}
+
+impl Builder {
+    fn take_in(&mut self, event: &Event<'_>, place: Place) -> Result {
+        let (value, bytes) = match event {
+            Event::Scalar(text, style, ..) => (scalar(text, *style), text.len()),
+            Event::Alias(anchor) => {
+                let (node, bytes) = self
+                    .anchors
+                    .get(anchor)
+                    .ok_or_else(|| place.remark("this alias is inside of its own anchor"))?;
+                (node.value.clone(), *bytes)
+            }
+            Event::SequenceStart(..) => (Value::List(Vec::new()), 0),
+            Event::MappingStart(..) => (Value::Map(Vec::new()), 0),
+            Event::SequenceEnd | Event::MappingEnd => return self.close(),
+            _ => return Ok(()),
+        };
+        let bytes_before = self.bytes;
+        self.bytes += bytes + size_of::<Node>();
+        if self.bytes > TREE_BYTES_MAX || self.open.len() > DEPTH_MAX {
+            return Err(place.remark("the file is too large or too deep, with all that its aliases repeat"));
+        }
+        let node = Node { value, merging: merging(event.tag(), &place)?, place };
+        self.open.push(Open { node, children: Vec::new(), anchor: event.anchor_id(), bytes_before });
+        if matches!(event, Event::Scalar(..) | Event::Alias(_)) { self.close() } else { Ok(()) }
+    }
+
+    fn close(&mut self) -> Result {
+        let Some(Open { mut node, children, anchor, bytes_before }) = self.open.pop() else { return Ok(()) };
+        match &mut node.value {
+            Value::List(items) => items.extend(children),
+            Value::Map(entries) => entries.extend(paired(children)?),
+            Value::Null | Value::Text(_) | Value::Plain(_) => {}
+        }
+        if let Some(anchor) = anchor {
+            self.anchors.insert(anchor, (node.clone(), self.bytes - bytes_before));
+        }
+        self.open.last_mut().map_or(&mut self.documents, |parent| &mut parent.children).push(node);
+        Ok(())
+    }
+}
+
+fn scalar(text: &str, style: ScalarStyle) -> Value {
+    match (style, text) {
+        (ScalarStyle::Plain, "" | "~" | "null" | "Null" | "NULL") => Value::Null,
+        (ScalarStyle::Plain, _) => Value::Plain(text.into()),
+        _ => Value::Text(text.into()),
+    }
+}
+
+fn merging(tag: Option<&Tag>, place: &Place) -> Result<Merging> {
+    match tag.filter(|tag| tag.handle() == "!").map(Tag::suffix) {
+        None => Ok(Merging::Merge),
+        Some("reset") => Ok(Merging::Reset),
+        Some("override") => Ok(Merging::Override),
+        Some(_) => Err(place.remark("unknown tag; put a text that begins with ! into quotes")),
+    }
+}
+
+/// The entries of a map. Its own keys win over those that `<<` brings.
+fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
+    let (mut entries, mut inherited) = (Vec::new(), Vec::new());
+    let mut lines = BTreeMap::new();
+    let mut children = children.into_iter();
+    while let (Some(key), Some(value)) = (children.next(), children.next()) {
+        let name = key.text()?.to_owned();
+        if name == "<<" {
+            for map in value.items().unwrap_or(std::slice::from_ref(&value)) {
+                inherited.extend_from_slice(map.entries()?);
+            }
+        } else if let Some(first) = lines.insert(name.clone(), key.place.line) {
+            return Err(key.remark(format!("{name:?} is given twice, first in line {first}")));
+        } else {
+            entries.push((name, Node { place: key.place, ..value }));
+        }
+    }
+    entries.extend(inherited.into_iter().filter(|(name, _)| lines.insert(name.clone(), 0).is_none()));
+    Ok(entries)
+}
+
+fn name_fields(node: &mut Node, field: &str, depth: usize) -> Result {
+    const FIELD_CHARS_MAX: usize = 200;
+    node.place.field = field.trim_start_matches('.').chars().take(FIELD_CHARS_MAX).collect();
+    let field = &node.place.field;
+    match &mut node.value {
+        _ if depth > DEPTH_MAX => Err(node.place.remark("lies too deep")),
+        Value::List(items) => items
+            .iter_mut()
+            .zip(0..)
+            .try_for_each(|(item, i)| name_fields(item, &format!("{field}[{i}]"), depth + 1)),
+        Value::Map(entries) => entries
+            .iter_mut()
+            .try_for_each(|(key, value)| name_fields(value, &format!("{field}.{key}"), depth + 1)),
+        Value::Null | Value::Text(_) | Value::Plain(_) => Ok(()),
+    }
+}

@@ -1,0 +1,155 @@
+//! What small Compose files become, and what is said about wrong ones. Whole projects run in `tests/e2e`.
+
+#![cfg(test)]
+
+use dray_compose::{Options, Project, convert, is_compose};
+use serde_json::{Value, json};
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+
+/// Converts the project `p`, in a directory with some files.
+fn project(texts: &[&str]) -> Result<Project, String> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    for (name, bytes, mode) in
+        [("conf/a", 1, 0o644), ("key", 1, 0o600), ("large", 600_000, 0o644), ("linked/a", 1, 0o644)]
+    {
+        fs::create_dir_all(path(name).parent().unwrap()).unwrap();
+        fs::write(path(name), vec![0; bytes]).unwrap();
+        fs::set_permissions(path(name), fs::Permissions::from_mode(mode)).unwrap();
+    }
+    symlink("../key", path("linked/b")).unwrap();
+    fs::write(path("c.yaml"), texts[0]).unwrap();
+    let files: Vec<_> = texts.iter().map(|text| (path("c.yaml"), (*text).to_owned())).collect();
+    let converted = convert(&files, &Options { name: Some("p".into()), ..Options::default() });
+    converted.map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+}
+
+/// A file with the service `a`, whose further keys are in line 4.
+fn service(keys: &str) -> String {
+    format!("services:\n  a:\n    image: i\n    {keys}\nvolumes: {{v: }}\n")
+}
+
+fn spec(project: &Project) -> Value {
+    json!(project.workloads[0].manifest)["spec"].take()
+}
+
+#[test]
+fn keys_become_fields_of_the_container() {
+    for (keys, field, wanted) in [
+        (r#"command: "a 'b c' #d""#, "/args", json!(["a", "b c", "#d"])),
+        (
+            "environment: {A: 010, B: , DB_PASS: x}",
+            "/env",
+            json!([{"name": "A", "value": "010"}, {"name": "DB_PASS", "secret": "p-a-env/DB_PASS"}]),
+        ),
+        ("environment: ['URL=db://me:pw@db']", "/env/0/secret", json!("p-a-env/URL")),
+        (
+            "ports: ['127.0.0.1:1:2', '[::1]:3:4', 5]",
+            "/ports",
+            json!([{"port": 2}, {"port": 4}, {"port": 5}]),
+        ),
+        (
+            "ports: [4, '1-2:3-4', '[::]:2:4']",
+            "/ports",
+            json!([{"port": 3, "publish": 1}, {"port": 4, "publish": 2}]),
+        ),
+        (
+            "mem_limit: 1.5GB",
+            "/resources",
+            json!({"limits": {"memory": "1536Mi"}, "requests": {"memory": "4Mi"}}),
+        ),
+        ("healthcheck: {test: [NONE]}", "/health", json!("none")),
+        ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/health/every", json!("1m 30s")),
+        ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "p-a-c", "mode": "0444"}])),
+        ("volumes: ['./key:/k']", "/files/0/secret", json!("p-a-k/file")),
+        ("volumes: ['./My_Data:/d']", "/volumes", json!([{"name": "dir-my-data", "mountPath": "/d"}])),
+        (
+            "volumes: ['/srv/x:/x:ro']",
+            "/hostPaths",
+            json!([{"path": "/srv/x", "mountPath": "/x", "readOnly": true}]),
+        ),
+    ] {
+        let spec = spec(&project(&[&service(keys)]).unwrap());
+        assert_eq!(spec["template"]["containers"][0].pointer(field), Some(&wanted), "{keys}");
+    }
+}
+
+#[test]
+fn keys_become_fields_of_the_workload() {
+    for (keys, field, wanted) in [
+        ("restart: on-failure:3", "/template/restart", json!({"mode": "onFailure", "retries": 3})),
+        (
+            "deploy: {placement: {constraints: [node.labels.a.b == c]}}",
+            "/template/nodeSelector",
+            json!({"a.b": "c"}),
+        ),
+        ("network_mode: none", "/allowFrom", json!([])),
+        ("\nnetworks: {default: {internal: true}}", "/egress", json!("none")),
+        ("x-dray: {allowFrom: [b]}", "/allowFrom", json!(["p-a", "b"])),
+    ] {
+        assert_eq!(spec(&project(&[&service(keys)]).unwrap()).pointer(field), Some(&wanted), "{keys}");
+    }
+}
+
+#[test]
+fn a_later_file_replaces_commands_and_mounts_and_adds_ports() {
+    let first = service("command: [a]\n    ports: [1]\n    volumes: ['./conf:/d']\n    user: me");
+    let second = "services: {a: {command: [b], ports: [2], volumes: ['v:/d/'], user: !reset }}";
+    let wanted = json!({"name": "a", "image": "i", "args": ["b"], "ports": [{"port": 1}, {"port": 2}], "volumes": [{"name": "v", "mountPath": "/d"}]});
+    assert_eq!(spec(&project(&[&first, second]).unwrap())["template"]["containers"][0], wanted);
+}
+
+#[test]
+fn notes_and_fields_know_their_lines() {
+    let project =
+        project(&[&service("logging: {driver: x}\n    privileged: false\n    ports:\n    - 1:1\n    - 2:2")])
+            .unwrap();
+    assert_eq!(project.notes.iter().map(|note| note.place.line).collect::<Vec<_>>(), [4]);
+    let origin = project.workloads[0].manifest.origin("spec.template.containers[0].ports[1].publish");
+    assert_eq!((origin.line, origin.field.as_str()), (8, "services.a.ports[1]"));
+}
+
+#[test]
+fn problems_name_their_lines() {
+    for (keys, line, wanted) in [
+        ("user: x\n\ttty: true", 5, "indented with a tab"),
+        ("portz: []", 4, "services.a.portz: unknown key; did you mean \"ports\"?"),
+        ("deploy: {resources: {limits: {cpu: 1}}}", 4, "did you mean \"cpus\"?"),
+        ("user: $WHO", 4, "the variable WHO isn't set"),
+        ("image: j", 4, "given twice, first in line 3"),
+        ("depends_on: [b]\n  b: {image: i, links: [a]}", 5, "cycle: a -> b -> a"),
+        ("depends_on: [b]\n  b: {image: i, profiles: [x]}", 4, "only with --profile x"),
+        ("depends_on: [aa]", 4, "did you mean \"a\"?"),
+        ("extends: a", 4, "extend each other in a cycle"),
+        ("\ninclude: [c.yaml]", 5, "include each other in a cycle"),
+        ("\n  A: {image: i}", 5, "the name p-a is taken"),
+        ("ports: ['1:1']\n  b: {image: i, ports: ['1:2']}", 5, "port 1/tcp is taken"),
+        ("networks: [n]", 4, "has no \"n\""),
+        ("env_file: gone", 4, "can't read"),
+        ("privileged: true", 4, "not supported"),
+        ("ports: ['192.0.2.1:1:1']", 4, "all addresses"),
+        ("volumes: ['v:/d']\n    scale: 2", 4, "replicas can't share"),
+        ("volumes: ['./large:/d']", 4, "too much to copy"),
+        ("volumes: ['./linked:/d']", 4, "a link to the outside"),
+        ("volumes: ['./a.conf:/a.conf']", 4, "there is no ./a.conf"),
+        (
+            "expose: [1]\n  b: {image: i, network_mode: 'service:a', ports: [1]}",
+            5,
+            "a listens on port 1, too",
+        ),
+    ] {
+        let text = service(keys);
+        let said = project(&[&text]).unwrap_err();
+        assert!(
+            is_compose(&text) && said.contains(&format!("c.yaml:{line}: ")) && said.contains(wanted),
+            "{keys}: {said}"
+        );
+    }
+}
+
+#[test]
+fn aliases_cannot_fill_the_memory() {
+    let levels: Vec<_> = (0..30).map(|n| format!("x-{n}: &a{} [*a{n}, *a{n}, *a{n}]\n", n + 1)).collect();
+    assert!(project(&[&format!("x-a: &a0 a\n{}", levels.concat())]).unwrap_err().contains("too large"));
+}

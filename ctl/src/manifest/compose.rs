@@ -1,0 +1,71 @@
+//! Compose files among the files of `-f`. `dray_compose` makes manifests of them, which are then checked like all others.
+
+use super::source::Source;
+use super::{Manifests, Problem};
+use dray_compose::{Options, Project};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The flags of all commands that take Compose files.
+#[derive(Debug, Default, PartialEq, clap::Args)]
+pub(crate) struct ComposeArgs {
+    /// The project's name, with which the names of its workloads begin [default: the file's `name`, or its directory]
+    #[arg(short, long, value_name = "NAME", help_heading = "Compose files")]
+    project_name: Option<String>,
+    /// Also take the services of this profile; '*' means all profiles
+    #[arg(long, value_name = "NAME", help_heading = "Compose files")]
+    profile: Vec<String>,
+    /// Read variables from this file instead of .env
+    #[arg(long, value_name = "FILE", help_heading = "Compose files")]
+    env_file: Vec<PathBuf>,
+}
+
+impl Manifests {
+    /// Merges Compose files into one project and adds its documents. Returns what is wrong with them.
+    pub(super) fn add_project(&mut self, files: Vec<Source>, args: &ComposeArgs) -> Vec<Problem> {
+        if files.is_empty() {
+            let unused = Problem::of(
+                "-f",
+                "names no Compose file, so --project-name, --profile and --env-file mean nothing",
+            );
+            return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused] };
+        }
+        let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();
+        match dray_compose::convert(&files, &args.options()) {
+            Ok(project) => self.add_converted(project),
+            Err(found) => {
+                found.iter().map(|problem| Problem::in_compose(&problem.place, &problem.text)).collect()
+            }
+        }
+    }
+
+    fn add_converted(&mut self, project: Project) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for manifest in project.secrets.iter().chain(project.public_manifests()) {
+            let name = manifest.origin("").file.name.clone();
+            match serde_json::to_string_pretty(manifest) {
+                Ok(text) => problems.extend(self.add(&Arc::new(Source {
+                    name,
+                    text,
+                    made_from: Some(manifest.clone()),
+                }))),
+                Err(error) => problems.push(Problem::of(&name, &error.to_string())),
+            }
+        }
+        self.project = Some(project);
+        problems
+    }
+}
+
+impl ComposeArgs {
+    fn options(&self) -> Options {
+        let texts = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        Options {
+            name: self.project_name.clone(),
+            profiles: self.profile.clone(),
+            env_files: self.env_file.clone(),
+            environment: texts.collect(),
+        }
+    }
+}
