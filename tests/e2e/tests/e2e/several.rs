@@ -3,13 +3,17 @@
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
 use dray_e2e::faults::{Action, Point};
-use dray_e2e::stage::Stage;
 use dray_e2e::wait;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const TWO: Size = Size { schedulers: 1, nodes: 2 };
 const SOON: Duration = Duration::from_secs(60);
+
+/// Asks for the page again and again, over one connection. When told to stop, it asks for nginx's status.
+const CLIENT: &str = r"until wget -q -O /dev/null http://site/; do sleep 0.2; done
+    ask() { printf 'GET %s HTTP/1.1\r\nHost: site\r\n\r\n' $1; }
+    (until [ -e /tmp/stop ]; do ask /; sleep 0.1; done; ask /status; sleep 9999) | nc site 80";
 
 /// A busybox container that runs a script, with further fields.
 fn script(name: &str, script: &str, mut fields: Value) -> Value {
@@ -81,27 +85,26 @@ fn nginx_and_the_writer_of_its_pages_move_together_under_a_client() -> Result<()
         cluster.import("busybox")?;
         cluster.import("nginx")?;
         cluster.apply(include_str!("../../../../examples/site.yaml"))?;
-        let stage = Stage::beside(cluster, "site-0", "busybox")?;
-        stage.answers("wget -q -O - http://site/")?;
-        // All requests go over one connection.
-        let client = stage.client(&format!(
-            r"ask() {{ printf 'GET %s HTTP/1.1\r\nHost: site\r\nConnection: %s\r\n\r\n' $1 $2; }}
-            (while [ ! -e /tmp/stop ]; do ask / keep-alive; sleep 0.1; done; ask /status close) | nc {} 80 | grep -v '^[A-Za-z-]*: '",
-            stage.ip()?
-        ))?;
+        apply(cluster, "client", "never", json!({"containers": [script("main", CLIENT, json!({}))]}))?;
+        let client_has = |text: &str| {
+            wait::until(text, SOON, || {
+                Ok(Some(cluster.ctl(&["logs", "client-0"])?).filter(|log| log.contains(text)))
+            })
+        };
+        client_has("200 OK")?;
         let moved = cluster.moved("site-0", &nodes(cluster, "site-0")?.1)?;
         println!("frozen for {} ms", moved.freeze_us / 1000);
         for (point, phase) in [(Point::SourceFrozen, "aborted"), (Point::TargetCommitted, "cleaned")] {
             ensure!(move_with_crash(cluster, "site-0", point)? == phase, "{:?}", cluster.migrations()?);
             counts_on(cluster, "site-0", "writer")?;
         }
-        let said = client.end()?;
+        wait::until("the client to stop", SOON, || {
+            exec(cluster, "client-0", "main", "touch /tmp/stop").map(Some)
+        })?;
+        let said = client_has("Active connections")?;
         let pages: Vec<u32> = said.lines().filter_map(|line| line.parse().ok()).collect();
         ensure!(pages.is_sorted() && pages.first() < pages.last(), "{said}");
-        ensure!(
-            said.matches("HTTP/1.1").count() == pages.len() + 1 && said.contains("Active connections"),
-            "{said}"
-        );
+        ensure!(said.matches("HTTP/1.1").count() == pages.len() + 1, "{said}");
 
         shows(
             cluster,
@@ -127,9 +130,10 @@ fn nginx_and_the_writer_of_its_pages_move_together_under_a_client() -> Result<()
         cluster.ctl(&["checkpoint", "restore", "both", "--wait"])?;
         counts_on(cluster, "site-0", "writer")?;
         ensure!(
-            stage.answers("wget -q -O - http://site/")?.trim().parse::<u32>().ok() >= pages.last().copied()
+            exec(cluster, "client-0", "main", "wget -q -O - http://site-0/")?.parse::<u32>().ok()
+                >= pages.last().copied()
         );
-        cluster.ctl(&["delete", "workload", "site"]).map(drop)
+        ["site", "client"].iter().try_for_each(|name| cluster.ctl(&["delete", "workload", name]).map(drop))
     })
 }
 
