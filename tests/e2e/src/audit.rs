@@ -19,6 +19,9 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// What a node makes last of its network (`container-network`).
 const LAST_LINK: &str = " dray-vx: ";
 
+/// The link that a node gets when a test turns encryption on, after its links were counted.
+const ENCRYPTING_LINK: &str = " dray-wg: ";
+
 /// How the names of instances' links begin (`container-network`).
 const INSTANCE_LINK: &str = ": dv";
 
@@ -364,9 +367,10 @@ fn mounted_instances(pid: i32) -> Result<BTreeSet<String>> {
     Ok(names.collect())
 }
 
-/// The links that a node has.
+/// The links that a node has, without the one that encrypts.
 fn links(cluster: &Cluster, node: &str) -> Result<Vec<String>> {
-    Ok(in_network_of(cluster, node, &["ip", "-oneline", "link"])?.lines().map(str::to_owned).collect())
+    let all = in_network_of(cluster, node, &["ip", "-oneline", "link"])?;
+    Ok(all.lines().filter(|link| !link.contains(ENCRYPTING_LINK)).map(str::to_owned).collect())
 }
 
 /// What a command prints in a node's network.

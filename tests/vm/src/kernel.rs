@@ -24,7 +24,8 @@ pub const STEPS: [Step; 5] = [
 
 /// How long one program of tests may take.
 const TESTS: Duration = Duration::from_secs(1200);
-/// How long the end-to-end tests of a step may take. Then there is time left to hear what they have said.
+/// How long the end-to-end tests of a step may take, by the machine's clock. That clock counts instructions: while a test asks
+/// for something again and again, ten or more of our seconds pass for each of the machine's.
 const END_TO_END: Duration = Duration::from_secs(1080);
 /// The program that brings up a cluster inside the machine, its nodes in network namespaces.
 const CLUSTER_TESTS: &str = "e2e-e2e";
