@@ -1,10 +1,14 @@
 //! The values of this node's containers, on a tmpfs that only the node's root can enter.
 //!
 //! ```text
-//! INSTANCE/CONTAINER/file-N       what the container sees, read-only, for entry N of `files`
-//! INSTANCE/CONTAINER/env          the variables, which the shim reads
-//! INSTANCE/CONTAINER/cache/PIN    what a scheduler has sent for a source; written last
+//! INSTANCE/CONTAINER/N                entry N of `files`, if it is one key; the container sees it read-only
+//! directories/INSTANCE/CONTAINER/N    entry N of `files`, if it is all keys
+//! INSTANCE/CONTAINER/env              the variables, which the shim reads
+//! INSTANCE/CONTAINER/cache/PIN        what a scheduler has sent for a source; written last
 //! ```
+//!
+//! `directories` is a second tmpfs. CRIU can't save an inotify watch of a mounted file if the container has a directory of the
+//! same tmpfs, too.
 
 use super::Fetched;
 use crate::machine::{is_mount_point, private_dir};
@@ -37,11 +41,12 @@ pub(crate) struct Provided {
 #[derive(Debug)]
 pub(super) struct Store {
     root: PathBuf,
+    directories: PathBuf,
 }
 
 impl Store {
     pub(super) fn new(root: PathBuf) -> Store {
-        Store { root }
+        Store { directories: root.join("directories"), root }
     }
 
     pub(super) fn cached(
@@ -62,14 +67,16 @@ impl Store {
     /// Writes everything of a container. Files that have the right content aren't touched.
     pub(super) fn write(&self, fetched: &Fetched) -> Result<Provided> {
         let Fetched { instance, container, root_id, contents } = fetched;
-        self.ensure_mounted()?;
+        ensure_tmpfs(&self.root)?;
+        ensure_tmpfs(&self.directories)?;
         let dir = self.dir(instance, container);
         // If this is interrupted, the empty cache says that the files must be written again.
         remove_tree(&dir.join("cache"))?;
         private_dir(&dir.join("cache"))?;
         let mut mounts = Vec::new();
         for (number, file) in container.files.iter().enumerate() {
-            let path = dir.join(format!("file-{number}"));
+            let tmpfs = if file.source.key.is_some() { &self.root } else { &self.directories };
+            let path = tmpfs.join(format!("{instance}/{}/{number}", container.name));
             let writer = Writer { file, content: &contents[&file.source], root_id: *root_id };
             writer.write(&path).with_context(|| format!("write {}", file.path))?;
             // The runtime follows no symbolic link, and `run_dir` may have one.
@@ -84,25 +91,24 @@ impl Store {
     }
 
     pub(super) fn remove(&self, id: &InstanceId) -> io::Result<()> {
+        remove_tree(&self.directories.join(id.to_string()))?;
         remove_tree(&self.root.join(id.to_string()))
     }
 
     fn dir(&self, id: &InstanceId, container: &Container) -> PathBuf {
         self.root.join(id.to_string()).join(&container.name)
     }
+}
 
-    /// `run_dir` itself may be on a disk, or forbid programs. Linux knows `noswap` since 6.4.
-    fn ensure_mounted(&self) -> Result<()> {
-        private_dir(&self.root)?;
-        if is_mount_point(&self.root)? {
-            return Ok(());
-        }
-        let with = |options| {
-            mount("dray-secrets", &self.root, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options)
-        };
-        let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
-        mounted.with_context(|| format!("mount a tmpfs at {}", self.root.display()))
+/// `run_dir` itself may be on a disk, or forbid programs. Linux knows `noswap` since 6.4.
+fn ensure_tmpfs(dir: &Path) -> Result<()> {
+    private_dir(dir)?;
+    if is_mount_point(dir)? {
+        return Ok(());
     }
+    let with = |options| mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options);
+    let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
+    mounted.with_context(|| format!("mount a tmpfs at {}", dir.display()))
 }
 
 /// A pin covers the secret's name, its keys and their values, so it is enough to name the content.

@@ -84,6 +84,12 @@ fn descriptor(process: &Process, fd: &Descriptor, inside: &BTreeSet<u64>) -> Opt
     if !inside.contains(&fd.mount) {
         return Some(Blocker::OutsideFile { process: name(), fd: fd.fd, path: PathBuf::from(&fd.link) });
     }
+    if fd.is_replaced {
+        return Some(Blocker::Replaced {
+            process: name(),
+            path: fd.link.trim_end_matches(" (deleted)").into(),
+        });
+    }
     deleted(process, &fd.link, fd.deleted_bytes)
 }
 

@@ -94,6 +94,13 @@ pub enum Blocker {
         /// The size of the largest deleted file that can be carried.
         limit_bytes: u64,
     },
+    /// A file is open that the node has replaced or deleted, on a read-only mount.
+    Replaced {
+        /// The process.
+        process: Name,
+        /// The path that the file had.
+        path: PathBuf,
+    },
     /// The other end of a Unix socket isn't in the container.
     OutsidePeer {
         /// The process.
@@ -280,6 +287,7 @@ impl Blocker {
             | Self::Mapped { .. }
             | Self::OutsideFile { .. }
             | Self::Deleted { .. }
+            | Self::Replaced { .. }
             | Self::OutsidePeer { .. }
             | Self::NotAccepted { .. }
             | Self::Locked { .. }
@@ -303,6 +311,9 @@ impl Blocker {
                 "{process} uses the deleted file {} of {bytes} bytes, a ghost over the limit of {limit_bytes}",
                 path.display()
             ),
+            Self::Replaced { process, path } => {
+                format!("{process} still has an earlier version of {} open", path.display())
+            }
             Self::OutsidePeer { process, fd, address } => {
                 let address = address.as_deref().unwrap_or("without an address");
                 format!(
@@ -343,6 +354,7 @@ impl Blocker {
             Self::InContainer { blocker, .. } => blocker.advice(),
             Self::OpenTwice { .. } => "let them talk over TCP, or through files with names",
             Self::OutsideFile { .. } => "start the container again without it",
+            Self::Replaced { .. } => "let the program open the file again, or restart it",
             Self::Deleted { .. } => "let the program close it, or keep it under a name",
             Self::OutsidePeer { .. } => "close that connection, or talk over TCP",
             Self::NotAccepted { .. } => "let the program accept them, or stop listening",

@@ -7,6 +7,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
 use super::{Device, deleted_bytes, device};
@@ -27,6 +28,8 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) file: (u64, u64),
     /// The size on disk, if the file was deleted.
     pub(in crate::preflight) deleted_bytes: Option<u64>,
+    /// Whether the file was deleted from a mount that the container can only read. CRIU can't make it again there.
+    pub(in crate::preflight) is_replaced: bool,
     pub(in crate::preflight) device: Option<Device>,
     /// Whether it is an eventfd made with `EFD_SEMAPHORE`. Kernels before 6.5 don't tell.
     pub(in crate::preflight) is_semaphore: bool,
@@ -70,6 +73,8 @@ pub(super) fn descriptors(pid: i32, base: &Path) -> io::Result<Vec<Descriptor>> 
             mount: number(&info, "mnt_id").unwrap_or(0),
             file: (meta.dev(), meta.ino()),
             deleted_bytes: deleted_bytes(&meta),
+            is_replaced: meta.nlink() == 0
+                && statvfs(entry.path()).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
             device: device(&meta),
             is_semaphore: number(&info, SEMAPHORE) == Some(1),
             socket: sockets.get(&fd).copied(),

@@ -28,6 +28,7 @@ fn open(link: &str) -> Descriptor {
         mount: 7,
         file: (1, 1),
         deleted_bytes: None,
+        is_replaced: false,
         device: None,
         is_semaphore: false,
         socket: None,

@@ -1,0 +1,161 @@
+//! Secrets and configurations reach their containers, move with them, change, and are found nowhere else.
+
+use anyhow::{Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::wait;
+use std::process::Command;
+use std::time::Duration;
+
+const SIZE: Size = Size { schedulers: 1, nodes: 2 };
+const SOON: Duration = Duration::from_secs(30);
+
+/// Every secret value begins with this text. The pattern finds it, also in base64 or as a list of bytes, but doesn't find itself.
+const MARK: &str = "xyzzy-plugh-";
+const PATTERN: &str = "xyzzy-pl[u]gh|eHl6enkt[c]Gx1|120, ?121, ?122, ?122";
+
+/// The program keeps two of its files open, and ends if its password is a bad one. `/bin` is a symbolic link.
+const SHOP: &str = r#"
+apiVersion: dray/v1
+kind: Workload
+metadata: { name: shop }
+spec:
+  kind: service
+  update: { minReady: 2s }
+  template:
+    stopGrace: 0s
+    restart: { backoff: 100ms }
+    containers:
+      - name: main
+        image: busybox:1
+        user: "1000"
+        command: [/bin/start]
+        env: [{ name: PASSWORD, secret: db/password }, { name: API_TOKEN, value: plain }]
+        volumes: [{ name: data, mountPath: /data, size: 16Mi }]
+        files:
+          - { path: /bin/start, config: scripts/start, mode: 0555 }
+          - { path: /data/key, secret: db/key, mode: "0400", owner: 1000, onChange: update }
+          - { path: /etc/site, config: site, onChange: update }
+---
+apiVersion: dray/v1
+kind: Config
+metadata: { name: scripts }
+data:
+  start: |
+    #!/bin/sh
+    case $PASSWORD in *bad) exit 1; esac
+    exec 3</data/key
+    sleep 999 4</etc/site/a &
+    echo $! >/tmp/holder
+    sleep 1000 & wait
+---
+apiVersion: dray/v1
+kind: Config
+metadata: { name: site }
+data: { a: one }
+binaryData: { b: dHdv }
+"#;
+
+/// Waits until a script in the task prints this text.
+fn sees(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
+    wait::settled(script, SOON, || {
+        let said = cluster.ctl(&["exec", "shop-0", "--", "sh", "-c", script])?;
+        ensure!(said.replace(MARK, "").trim() == expected, "the task says {said:?}, not {expected:?}");
+        Ok(())
+    })
+}
+
+fn store(cluster: &Cluster, verb: &str, key: &str, value: &str) -> Result<String> {
+    cluster.ctl_with(&["secret", verb, "db", "--from-stdin", key], format!("{MARK}{value}\n").as_bytes())
+}
+
+/// The files that contain a secret value, as a daemon's machine has them. `user` is who looks.
+fn found(cluster: &Cluster, daemon: &str, user: u32, places: &str) -> Result<String> {
+    let script = format!(
+        "setpriv --reuid {user} --regid {user} --clear-groups grep -rlasE -D skip '{PATTERN}' {places}"
+    );
+    let namespace = format!("--mount=/proc/{}/ns/mnt", cluster.pid(daemon)?);
+    let output = Command::new("nsenter").args([&namespace, "sh", "-c", &script]).output()?;
+    ensure!(output.stderr.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Only root on the task's node finds a value, and only in memory.
+fn is_hidden(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
+    ensure!(!found(cluster, home, 0, "/run/dray/secrets")?.is_empty(), "the search can't find anything");
+    let disks = cluster.dir().display().to_string();
+    let public = "/run/dray /run/dray/secrets/*/*/* /proc/*/cmdline /proc/*/environ";
+    for (daemon, user, places) in [(home, 65534, public), (other, 0, "/run/dray"), (home, 0, &disks)] {
+        let files = found(cluster, daemon, user, places)?;
+        ensure!(files.is_empty(), "user {user} of {daemon} finds a secret in {files}");
+    }
+    for kind in ["secrets", "workloads", "tasks", "events"] {
+        ensure!(!cluster.ctl(&["get", kind, "-o", "json"])?.contains(MARK), "`get {kind}` shows a secret");
+    }
+    Ok(())
+}
+
+fn begin(cluster: &Cluster) -> Result<()> {
+    cluster.import("busybox")?;
+    let refused = cluster.ctl_refused(&["apply", "-f", "-"], SHOP.as_bytes())?;
+    ensure!(refused.contains("there is no secret db") && !refused.contains("no config"), "{refused}");
+    ensure!(!cluster.ctl(&["config", "ls"])?.contains("site"), "a refused `apply` has stored something");
+    store(cluster, "create", "password", "first")?;
+    store(cluster, "set", "key", "short")?;
+    for is_first in [true, false] {
+        let said = String::from_utf8(cluster.ctl_output(&["apply", "-f", "-"], SHOP.as_bytes())?.stderr)?;
+        ensure!(said.contains("API_TOKEN looks like a password") == is_first, "{said}");
+    }
+    Ok(())
+}
+
+#[test]
+fn secrets_move_with_their_task_change_in_place_and_stay_hidden() -> Result<()> {
+    with("secrets", SIZE, |cluster| {
+        begin(cluster)?;
+        let home = cluster.running("shop-0")?.node;
+        let other = if home == "node-1" { "node-2" } else { "node-1" };
+        let all = "echo $PASSWORD $(cat /data/key) $(stat -c %a:%u /data/key) $(cat /etc/site/*)";
+        sees(cluster, all, "first short 400:1000 onetwo")?;
+        sees(cluster, "chmod 600 /data/key 2>/dev/null || echo read-only", "read-only")?;
+        is_hidden(cluster, &home, other)?;
+        cluster.moved("shop-0", other)?;
+        is_hidden(cluster, other, &home)?;
+
+        cluster.restart(other)?;
+        store(cluster, "set", "key", "much-longer")?;
+        cluster.ctl(&["config", "set", "site", "--replace", "--from-literal", "a=three"])?;
+        sees(cluster, all, "first much-longer 400:1000 three")?;
+        let refused = format!("{:#?}", cluster.moved("shop-0", &home).map(drop));
+        ensure!(refused.contains("earlier version of /etc/site/a"), "{refused}");
+        sees(cluster, "kill $(cat /tmp/holder)", "")?;
+        cluster.moved("shop-0", &home)?;
+        sees(cluster, all, "first much-longer 400:1000 three")?;
+        ensure!(cluster.task("shop-0")?.restarts == 0, "the task was restarted");
+
+        ensure!(cluster.ctl_refused(&["secret", "rm", "db"], &[])?.contains("used by workload/shop"));
+        cluster.ctl_with(&["delete", "-f", "-", "--wait", "--volumes"], SHOP.as_bytes())?;
+        ensure!(found(cluster, &home, 0, "/run/dray")?.is_empty(), "a secret outlives its task");
+        cluster.ctl(&["secret", "rm", "db"]).map(drop)
+    })
+}
+
+#[test]
+fn a_new_value_is_a_new_revision_and_a_bad_one_is_taken_back() -> Result<()> {
+    with("rotation", SIZE, |cluster| {
+        begin(cluster)?;
+        cluster.running("shop-0")?;
+        let own = "tr '\\0' '\\n' </proc/1/environ | grep PASSWORD";
+        ensure!(store(cluster, "set", "password", "second")?.contains("revision 2"));
+        cluster.ctl(&["rollout", "status", "shop"])?;
+        sees(cluster, own, "PASSWORD=second")?;
+        cluster.restart("scheduler-1")?;
+        sees(cluster, own, "PASSWORD=second")?;
+        store(cluster, "set", "password", "bad")?;
+        wait::until("a rollback", SOON, || {
+            Ok(cluster.events()?.into_iter().find(|event| event.reason == "RolledBack"))
+        })?;
+        sees(cluster, own, "PASSWORD=second")?;
+        ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{MARK}bad"));
+        Ok(())
+    })
+}
