@@ -7,6 +7,7 @@ const FILES: &[&str] = &[
     "dray/v1/spec.proto",
     "dray/v1/resources.proto",
     "dray/v1/api.proto",
+    "dray/v1/containers.proto",
     "dray/v1/agent.proto",
     "dray/v1/peer.proto",
     "dray/v1/places.proto",

@@ -1,9 +1,9 @@
 //! The command line: all commands of `clusterctl` and their help.
 
 use crate::cmd::{
-    apply, checkpoint, cluster, completion, convert, cordon, debug, delete, describe, drain, exec, explain,
-    get, image, local, logs, migrate, port_forward, proxy, rebalance, restart, rollout, run, scale, secret,
-    version, volume,
+    apply, attach, changes, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
+    describe, drain, edit, exec, explain, get, image, local, logs, migrate, pause, port_forward, proxy,
+    rebalance, rename, restart, rollout, run, scale, secret, stats, top, version, volume, wait,
 };
 use crate::connection::Connection;
 use clap::{Parser, Subcommand};
@@ -43,8 +43,8 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Create or update workloads from manifests or Compose files
     Apply(apply::Args),
-    /// Show what applying manifests would change
-    Diff(apply::DiffArgs),
+    /// Show what applying manifests would change, or which files a task has changed
+    Diff(changes::Args),
     /// Print the manifests that Compose files become
     Convert(convert::Args),
     /// Print a manifest with every field, its default and its range
@@ -57,6 +57,10 @@ pub(crate) enum Command {
     /// Delete workloads, or other objects
     #[command(visible_alias = "rm")]
     Delete(delete::Args),
+    /// Change a workload's manifest in an editor
+    Edit(edit::Args),
+    /// Give a workload and its volumes another name; its tasks are replaced
+    Rename(rename::Args),
     /// Change a workload's number of replicas
     Scale(scale::Args),
     /// Replace the tasks of a workload by new ones, one after the other
@@ -69,6 +73,22 @@ pub(crate) enum Command {
     Logs(logs::Args),
     /// Run a command in a task's container
     Exec(exec::Args),
+    /// Connect this terminal to the program of a task
+    Attach(attach::Args),
+    /// Copy files between this machine and a task
+    Cp(cp::Args),
+    /// List the processes of a task
+    Top(top::Args),
+    /// Show what tasks use: processor, memory, network, disk
+    Stats(stats::Args),
+    /// Freeze all processes of tasks
+    Pause(pause::Args),
+    /// Let paused tasks run again
+    Unpause(pause::Args),
+    /// Wait until tasks have ended, and print their exit codes
+    Wait(wait::Args),
+    /// Make an image of what a task has written
+    Commit(commit::Args),
     /// Reach a port of a task or workload at a port of this machine
     PortForward(port_forward::Args),
     /// Reach all tasks and workloads by name, from a browser or any other program that knows SOCKS
@@ -158,6 +178,12 @@ mod tests {
         "run -it --rm --name x -e A=b -m 64Mi --cpus 500m busybox:1 sh -c ls",
         "logs redis-0 -f --tail 10 --timestamps",
         "logs redis-0 -p",
+        "run -dit busybox:1",
+        "attach box-0 -c main --detach-keys ctrl-x,x",
+        "cp -aL box-0:/etc -",
+        "diff box-0 -o json",
+        "stats web box-0 --no-stream",
+        "wait box-0 --for ready --timeout 1m",
         "exec -it redis-0 -- sh -c ls",
         "port-forward shop 8080:80 9090",
         "port-forward task/shop-0 80 --address 0.0.0.0",
@@ -230,7 +256,9 @@ mod tests {
             "logs redis-0 --tail x",
             "logs redis-0 -f --previous",
             "run",
-            "run -d -t busybox:1",
+            "attach box-0 --detach-keys esc",
+            "diff box-0 -f a.yaml",
+            "wait box-0 --for ever",
             "frobnicate",
             "debug",
             "cluster certificate",

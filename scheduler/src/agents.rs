@@ -11,7 +11,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 /// Largest message to or from an agent.
-const MESSAGE_MAX: usize = 16 << 20;
+pub const MESSAGE_MAX: usize = 16 << 20;
 
 /// Channels to the nodes' agents.
 #[derive(Debug, Clone)]
@@ -31,6 +31,14 @@ impl Agents {
     /// # Errors
     /// The certificates can't be used.
     pub fn of(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
+        self.channel(node, address).map(peer)
+    }
+
+    /// The channel to a node's agent, which serves at an address.
+    ///
+    /// # Errors
+    /// The certificates can't be used.
+    pub fn channel(&self, node: &NodeName, address: SocketAddr) -> Result<Channel, Status> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let channel = match channels.get(&(node.clone(), address)) {
             Some(channel) => channel.clone(),
@@ -42,8 +50,11 @@ impl Agents {
                 channel
             }
         };
-        Ok(PeerClient::new(channel)
-            .max_decoding_message_size(MESSAGE_MAX)
-            .max_encoding_message_size(MESSAGE_MAX))
+        Ok(channel)
     }
+}
+
+/// A client of the service `Peer` on a channel to an agent.
+pub fn peer(channel: Channel) -> PeerClient<Channel> {
+    PeerClient::new(channel).max_decoding_message_size(MESSAGE_MAX).max_encoding_message_size(MESSAGE_MAX)
 }

@@ -30,7 +30,7 @@ Examples:
 If one manifest is wrong, nothing is changed. `clusterctl explain` prints all fields of a manifest.";
 
 /// The arguments of `apply`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
@@ -55,15 +55,15 @@ pub(crate) struct Args {
     build: bool,
 }
 
-const DIFF_EXAMPLES: &str = "\
-Examples:
-  clusterctl diff -f redis.yaml
-
-Exit codes: 0 nothing would change, 1 something would change, 2 failure.";
+impl Args {
+    /// The arguments of `apply -f PATH`.
+    pub(super) fn of_file(path: &std::path::Path) -> Args {
+        Args { files: vec![path.display().to_string()], ..Args::default() }
+    }
+}
 
 /// The arguments of `diff`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = DIFF_EXAMPLES)]
 pub(crate) struct DiffArgs {
     /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]

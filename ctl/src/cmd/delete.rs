@@ -201,7 +201,7 @@ async fn held_up(client: &Client, kind: Kind, name: &str) -> anyhow::Result<Stri
     Ok(lost.map(why).unwrap_or_default())
 }
 
-async fn until_gone(client: &Client, target: &Target, out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn until_gone(client: &Client, target: &Target, out: &mut Out) -> anyhow::Result<()> {
     let mut waiting = Waiting::new(out);
     for name in &target.names {
         loop {

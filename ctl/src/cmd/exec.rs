@@ -1,6 +1,7 @@
 //! `exec`: runs a command in the container of a task, with a terminal if the user wants one.
 
-use crate::client::{Client, Patience};
+use super::container::open_streams;
+use crate::client::Client;
 use crate::error::{CallError, Usage};
 use crate::object::{Kind, bare};
 use crate::output::Out;
@@ -10,16 +11,12 @@ use dray_proto::v1::exec_request::Message as Input;
 use dray_proto::v1::exec_response::Message as Output;
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart, TerminalSize};
-use std::cell::RefCell;
 use std::io::{IsTerminal, Read};
 use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
-/// Messages on their way to the container.
-const QUEUE: usize = 16;
 /// The most input in one message.
 const PIECE: usize = 32 << 10;
 
@@ -82,7 +79,9 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     if start.command.first().is_none_or(String::is_empty) {
         return Err(Usage("write a command after the task: `clusterctl exec redis-0 COMMAND`".into()).into());
     }
-    let (requests, output) = open(client, start).await?;
+    let call = async |channel, requests| TasksClient::new(channel).exec(requests).await;
+    let (requests, output) =
+        open_streams(client, ExecRequest { message: Some(Input::Start(start)) }, call).await?;
     // From here on every way out drops `raw`, which restores the terminal.
     let raw = (tty && args.stdin).then(Raw::enter).transpose().context("put the terminal into raw mode")?;
     if args.stdin {
@@ -96,25 +95,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::from(code?))
 }
 
-/// Starts the command. The stream's sender is only used once a scheduler took
-/// the start, so that no input is lost to one that didn't answer.
-async fn open(
-    client: &Client,
-    start: ExecStart,
-) -> anyhow::Result<(mpsc::Sender<ExecRequest>, Streaming<ExecResponse>)> {
-    let sender = RefCell::new(None);
-    let call = async |channel| {
-        let (requests, queue) = mpsc::channel(QUEUE);
-        let first = ExecRequest { message: Some(Input::Start(start.clone())) };
-        requests.try_send(first).map_err(|_| Status::internal("the queue is full"))?;
-        sender.replace(Some(requests));
-        TasksClient::new(channel).exec(ReceiverStream::new(queue)).await
-    };
-    let output = client.call_with(Patience::Short, Some(crate::client::ATTEMPT), call).await?;
-    Ok((sender.take().context("no stream was opened")?, output))
-}
-
-fn size() -> Option<TerminalSize> {
+pub(super) fn size() -> Option<TerminalSize> {
     terminal::size().map(|(rows, columns)| TerminalSize { rows, columns })
 }
 
@@ -181,7 +162,7 @@ async fn resize(requests: &mpsc::Sender<ExecRequest>) {
 }
 
 /// The number of the signal that asks us to end.
-async fn stopped(terminated: &mut Signal, hung_up: &mut Signal) -> u8 {
+pub(super) async fn stopped(terminated: &mut Signal, hung_up: &mut Signal) -> u8 {
     tokio::select! {
         _ = terminated.recv() => 15,
         _ = hung_up.recv() => 1,

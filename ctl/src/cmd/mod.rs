@@ -2,17 +2,23 @@
 //! the cluster, and prints the answers by `output`.
 
 pub(crate) mod apply;
+pub(crate) mod attach;
 pub(crate) mod certificate;
+pub(crate) mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod cluster;
+pub(crate) mod commit;
 pub(crate) mod completion;
 mod connections;
+mod container;
 pub(crate) mod convert;
 pub(crate) mod cordon;
+pub(crate) mod cp;
 pub(crate) mod debug;
 pub(crate) mod delete;
 pub(crate) mod describe;
 pub(crate) mod drain;
+pub(crate) mod edit;
 pub(crate) mod exec;
 pub(crate) mod explain;
 mod forward;
@@ -21,18 +27,23 @@ pub(crate) mod image;
 pub(crate) mod local;
 pub(crate) mod logs;
 pub(crate) mod migrate;
+pub(crate) mod pause;
 mod pieces;
 pub(crate) mod port_forward;
 mod project;
 pub(crate) mod proxy;
 pub(crate) mod rebalance;
+pub(crate) mod rename;
 pub(crate) mod restart;
 pub(crate) mod rollout;
 pub(crate) mod run;
 pub(crate) mod scale;
 pub(crate) mod secret;
+pub(crate) mod stats;
+pub(crate) mod top;
 pub(crate) mod version;
 pub(crate) mod volume;
+pub(crate) mod wait;
 mod waiting;
 
 use crate::args::{Cli, Command};
@@ -53,7 +64,7 @@ pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
     let connection = &cli.connection;
     match cli.command {
         Command::Apply(args) => apply::run(&args, connection, out).await,
-        Command::Diff(args) => apply::diff(&args, connection, out).await,
+        Command::Diff(args) => changes::run(&args, connection, out).await,
         Command::Convert(args) => convert::run(&args, out),
         Command::Explain(_) => explain::run(out),
         Command::Get(args) => get::run(&args, &Client::new(connection)?, out).await,
@@ -65,6 +76,16 @@ pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
         Command::Run(args) => run::run(&args, &Client::new(connection)?, out).await,
         Command::Logs(args) => logs::run(&args, &Client::new(connection)?, out).await,
         Command::Exec(args) => exec::run(&args, &Client::new(connection)?, out).await,
+        Command::Attach(args) => attach::run(&args, &Client::new(connection)?, out).await,
+        Command::Cp(args) => cp::run(&args, &Client::new(connection)?, out).await,
+        Command::Top(args) => top::run(&args, &Client::new(connection)?, out).await,
+        Command::Stats(args) => stats::run(&args, &Client::new(connection)?, out).await,
+        Command::Wait(args) => wait::run(&args, &Client::new(connection)?, out).await,
+        Command::Commit(args) => commit::run(&args, &Client::new(connection)?, out).await,
+        Command::Pause(args) => pause::run(&args, true, &Client::new(connection)?, out).await,
+        Command::Unpause(args) => pause::run(&args, false, &Client::new(connection)?, out).await,
+        Command::Edit(args) => edit::run(&args, connection, out).await,
+        Command::Rename(args) => rename::run(&args, connection, out).await,
         Command::PortForward(args) => port_forward::run(&args, Client::new(connection)?, out).await,
         Command::Proxy(args) => proxy::run(&args, Client::new(connection)?, out).await,
         Command::Migrate(args) => migrate::run(&args, &Client::new(connection)?, out).await,

@@ -1,7 +1,8 @@
 //! `run`: one task of an image, attached to this terminal as `docker run` does it.
 //!
 //! The task is a job. It can move while it runs, and its output goes on. With `-i` or `-t` the container waits, and the
-//! command is run in it as by `exec`, because only such a command can have a terminal.
+//! command is run in it as by `exec`, so that none of its output is missed and its input can end. With `-d` as well, the
+//! container's first process gets the input and the terminal, for `attach`.
 
 use super::{INTERRUPTED, delete, exec, logs, request_id, unless_interrupted};
 use crate::client::Client;
@@ -30,6 +31,7 @@ const EXAMPLES: &str = "\
 Examples:
   clusterctl run --rm busybox:1 echo hello
   clusterctl run --rm -it busybox:1 sh                open a shell in a new container
+  clusterctl run -dit --name box busybox:1 sh         a shell that stays; `clusterctl attach box-0`
   clusterctl run --name import -e YEAR=2026 shop:2 import-orders
   clusterctl run -d --name import shop:2 import-orders
                                                       return at once; `clusterctl logs -f import-0`
@@ -43,7 +45,7 @@ Ctrl-C stops the container and deletes it. If it ends by itself, and without --r
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Start it, and return at once
-    #[arg(short, long, conflicts_with_all = ["stdin", "tty"])]
+    #[arg(short, long)]
     detach: bool,
     /// Delete it when it has ended
     #[arg(long)]
@@ -89,7 +91,7 @@ pub(crate) struct Args {
 impl Args {
     /// Whether the command is run in a container that waits.
     fn is_interactive(&self) -> bool {
-        self.stdin || self.tty
+        (self.stdin || self.tty) && !self.detach
     }
 }
 
@@ -163,7 +165,7 @@ async fn until_begun(client: &Client, name: &str, out: &mut Out) -> anyhow::Resu
     }
 }
 
-fn waits(task: &Task) -> String {
+pub(super) fn waits(task: &Task) -> String {
     let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
     format!("task/{} is {}{why}", task.id, task_status(task))
 }
@@ -185,6 +187,8 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     let container = wire::Container {
         name: "main".into(),
         image: args.image.clone(),
+        stdin: args.stdin && args.detach,
+        tty: args.tty && args.detach,
         command: if waits {
             WAIT.map(String::from).to_vec()
         } else {

@@ -98,7 +98,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-async fn attach(name: &str, to: &str, dry_run: bool, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+pub(super) async fn attach(
+    name: &str,
+    to: &str,
+    dry_run: bool,
+    client: &Client,
+    out: &mut Out,
+) -> anyhow::Result<()> {
     let request = AttachVolumeRequest {
         name: name.to_owned(),
         to: to.to_owned(),

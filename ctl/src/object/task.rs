@@ -42,6 +42,7 @@ impl ApiObject for wire::Task {
             desired: word::desired(self.desired()),
             phase: word::task_phase(self.phase()),
             ready: is_ready(self),
+            paused: self.paused,
             message: &self.message,
             restarts: self.restarts,
             last_exit: self.last_exit.map(ExitView::of),
@@ -169,8 +170,14 @@ fn container_state(container: &wire::ContainerStatus) -> &'static str {
 /// The state of a task, for people: its phase, whether it can serve, its migration, and its exit code.
 pub(crate) fn status(task: &wire::Task) -> String {
     let mut status = title(word::task_phase(task.phase()));
-    if task.phase() == TaskPhase::Running && task.unready {
-        status.push_str(",unready");
+    if task.phase() == TaskPhase::Running {
+        match (task.pause_wanted, task.paused) {
+            (true, true) => status = "Paused".into(),
+            (true, false) => status.push_str(",pausing"),
+            (false, true) => status = "Paused,unpausing".into(),
+            (false, false) if task.unready => status.push_str(",unready"),
+            (false, false) => {}
+        }
     }
     if let Some(init) = task.containers.iter().find(|container| container.init && container.running) {
         status.push_str(&format!(",init({})", init.name));
@@ -226,6 +233,8 @@ struct TaskView<'a> {
     desired: &'static str,
     phase: &'static str,
     ready: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    paused: bool,
     #[serde(skip_serializing_if = "str::is_empty")]
     message: &'a str,
     restarts: u32,

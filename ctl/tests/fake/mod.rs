@@ -305,6 +305,10 @@ impl Tasks for Fake {
         let response = |message| Ok(wire::ExecResponse { message: Some(message) });
         Ok(Response::new(output.map(response).boxed()))
     }
+
+    async fn pause(&self, _: Request<wire::PauseTaskRequest>) -> Result<Response<wire::Task>, Status> {
+        Err(Status::unimplemented("pause"))
+    }
 }
 
 fn stdout(text: String) -> wire::exec_response::Message {

@@ -9,7 +9,7 @@
 //! One probe answers two questions: whether the container can serve, and whether it has to be started anew. A user who wants
 //! two answers gives it a second probe, `live`, which then decides about the second question alone.
 
-use crate::observed::{Instance, Observed, Stage};
+use crate::observed::{Instance, Observed, Pause, Stage};
 use dray_model::Desired;
 use dray_model::assignment::Assignment;
 use dray_model::health::Probe;
@@ -45,13 +45,13 @@ pub type Run = (InstanceId, u32);
 
 /// The containers that are asked: those that this node owns and that run. While a container is copied for a move or a
 /// checkpoint, nobody asks it: it may be slowed down, and a command of a probe would be in the way. Neither is it asked while
-/// memory is still being filled in.
+/// memory is still being filled in, or while it is paused.
 pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
     let is_owned = |id: &InstanceId| {
         let task = assignment.tasks.get(&id.task);
         task.is_some_and(|task| task.epoch == id.epoch && task.desired == Desired::Run)
     };
-    let runs = |have: &Instance| have.stage == Stage::Running && !have.filling;
+    let runs = |have: &Instance| have.stage == Stage::Running && !have.filling && have.pause == Pause::Off;
     let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
     running.map(|(id, have)| (id.clone(), have.restarts)).collect()
 }

@@ -32,6 +32,6 @@ pub mod several;
 pub mod versions;
 
 pub use adjusted::{adjusted, has_the_same};
-pub use observed::{Event, Instance, Observed, Stage};
+pub use observed::{Event, Instance, Observed, Pause, Stage};
 pub use reconcile::{Action, reconcile};
 pub use report::Reports;

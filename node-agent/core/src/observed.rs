@@ -56,6 +56,8 @@ pub struct Instance {
     pub has_run: bool,
     /// Whether its worker was told to give up.
     pub cancelled: bool,
+    /// Whether its container is frozen because a user wants that. Its stage stays [`Stage::Running`].
+    pub pause: Pause,
     /// Whether its container has ended since it last ran.
     pub ended: bool,
     /// Whether it was restored and its memory is still being filled in. It
@@ -65,6 +67,19 @@ pub struct Instance {
     pub health: Standing,
     /// Each container, if the task has several.
     pub containers: Vec<ContainerStatus>,
+}
+
+/// Whether a container is frozen because a user has paused its task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pause {
+    /// The container isn't paused.
+    Off,
+    /// A worker is freezing the container.
+    Beginning,
+    /// The container is frozen.
+    On,
+    /// A worker is thawing the container.
+    Ending,
 }
 
 /// An instance's part in a migration.
@@ -186,6 +201,13 @@ pub enum Event {
         /// Why, for a person, if that can't be seen from the exit.
         reason: Option<String>,
     },
+    /// The worker that was to pause or unpause the container is done.
+    PauseChanged {
+        /// Whether the container is paused now.
+        paused: bool,
+        /// Why the worker has failed, for a person.
+        failure: Option<String>,
+    },
     /// It could neither be asked to end nor be killed: it is removed, which ends it by all means.
     StopFailed {
         /// Why, for a person.
@@ -281,6 +303,7 @@ impl Instance {
             capture: None,
             has_run: false,
             cancelled: false,
+            pause: Pause::Off,
             ended: false,
             filling: false,
             health: Standing::Ready,
@@ -366,6 +389,7 @@ impl Observed {
             Event::Examined(standing) => instance.health = standing,
             Event::Adjusted { message } if instance.stage == Stage::Running => instance.message = message,
             Event::Adjusted { .. } => {}
+            Event::PauseChanged { paused, failure } => pause_changed(instance, paused, failure),
             Event::Thawed => go_on(instance, now_ms),
             Event::Released { steps, freeze_us } => {
                 instance.add_figures(&Figures { steps, freeze_us, ..Figures::default() });
@@ -422,6 +446,13 @@ impl Observed {
                 instance.enter(if instance.ended { Stage::Exited } else { Stage::Frozen }, now_ms);
             }
         }
+    }
+}
+
+fn pause_changed(instance: &mut Instance, paused: bool, failure: Option<String>) {
+    instance.pause = if paused { Pause::On } else { Pause::Off };
+    if instance.stage == Stage::Running {
+        instance.message = failure.unwrap_or_default();
     }
 }
 

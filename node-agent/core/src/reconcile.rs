@@ -2,7 +2,7 @@
 
 use crate::backoff;
 use crate::health::Standing;
-use crate::observed::{Capture, Instance, Observed, Part, Stage};
+use crate::observed::{Capture, Instance, Observed, Part, Pause, Stage};
 use dray_model::assignment::{Assignment, CheckpointAssignment, Duty, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_model::migration::{Figures, MigrationPhase, Side};
@@ -23,6 +23,10 @@ pub enum Action {
         /// How long to wait before killing.
         grace: Duration,
     },
+    /// Freeze the container, because a user wants that.
+    Pause,
+    /// Thaw a paused container.
+    Unpause,
     /// Kill and remove everything of it.
     Remove,
     /// Target: make everything but the process.
@@ -133,6 +137,11 @@ pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: 
         Action::Release => Stage::Releasing,
         Action::Lend => Stage::Lending,
         Action::Thaw => Stage::Thawing,
+        Action::Pause | Action::Unpause => {
+            let pause = if *action == Action::Pause { Pause::Beginning } else { Pause::Ending };
+            observed.instances.entry(id.clone()).and_modify(|instance| instance.pause = pause);
+            return;
+        }
         Action::Cancel => {
             observed.instances.entry(id.clone()).and_modify(|instance| instance.cancelled = true);
             return;
@@ -141,6 +150,7 @@ pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: 
     let instance = observed.instances.entry(id.clone()).or_insert_with(|| Instance::new(stage, now_ms));
     if matches!(action, Action::Start(_)) {
         instance.health = Standing::Ready;
+        instance.pause = Pause::Off;
     }
     match action {
         Action::Start(task) if instance.last_exit.is_none() => instance.restarts = task.restarts,
@@ -155,6 +165,8 @@ pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: 
         }
         Action::Stop { .. }
         | Action::Remove
+        | Action::Pause
+        | Action::Unpause
         | Action::Release
         | Action::Lend
         | Action::Thaw
@@ -245,6 +257,10 @@ fn act(action: Action) -> Next {
 
 fn decide(want: Want<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
     match (want, have) {
+        // One worker at a time. Only the removal of what has no right to be here doesn't wait.
+        (Want::Run(..) | Want::Stop(_), Some(Instance { pause: Pause::Beginning | Pause::Ending, .. })) => {
+            Next::Settled
+        }
         (Want::Run(task, _), None) if task.ended => Next::Settled,
         (Want::Run(task, _), None) => act(Action::Start(task.clone())),
         (Want::Run(task, errand), Some(have)) => keep_running(task, errand, have, now_ms),
@@ -258,7 +274,12 @@ fn decide(want: Want<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
 }
 
 fn keep_running(task: &TaskAssignment, errand: Option<Errand<'_>>, have: &Instance, now_ms: u64) -> Next {
+    // The leader may not know yet that the paused container has ended, and that this is the next one.
+    let pauses = task.paused && have.restarts <= task.restarts;
     match have.stage {
+        Stage::Running if have.pause == Pause::On && pauses => Next::Settled,
+        Stage::Running if have.pause == Pause::On => act(Action::Unpause),
+        Stage::Running if pauses && !have.filling => act(Action::Pause),
         // It is started anew once it has ended.
         Stage::Running if have.health.is_ill() => act(stop(task)),
         Stage::Running => errand.map_or(Next::Settled, |errand| begin_errand(errand, have)),

@@ -2,7 +2,7 @@
 //! there, so that a lost report is simply made again.
 
 use crate::health::Standing;
-use crate::observed::{Instance, Observed, Part, Stage};
+use crate::observed::{Instance, Observed, Part, Pause, Stage};
 use dray_model::assignment::{
     Assignment, CheckpointAssignment, CheckpointNews, CheckpointReport, Duty, MigrationAssignment,
     MigrationReport, TaskAssignment, TaskReport,
@@ -92,6 +92,10 @@ fn task_report(task: &TaskAssignment, observed: &Observed) -> TaskReport {
     let have = have.filter(|_| !task.ended || task.desired == Desired::Stop);
     let phase = have.map_or(absent(task), |have| phase(task, have));
     let why_not = have.filter(|_| phase == TaskPhase::Running).and_then(|have| have.health.why_not());
+    let is_paused =
+        |have: &Instance| have.stage == Stage::Running && matches!(have.pause, Pause::On | Pause::Ending);
+    let paused = have.is_some_and(is_paused);
+    let why_not = if paused { Some("paused by a user") } else { why_not };
     TaskReport {
         task: task.task.clone(),
         epoch: task.epoch,
@@ -100,6 +104,7 @@ fn task_report(task: &TaskAssignment, observed: &Observed) -> TaskReport {
         restarts: have.map_or(task.restarts, |have| have.restarts_of(task)),
         last_exit: have.and_then(|have| have.last_exit),
         since_ms: have.map_or(0, |have| have.since_ms),
+        paused,
         unready: why_not.is_some(),
         containers: have.map(|have| have.containers.clone()).unwrap_or_default(),
     }

@@ -56,6 +56,7 @@ impl Reported {
                     last_exit: None,
                     since_ms: now_ms(),
                     containers: Vec::new(),
+                    paused: false,
                     unready: false,
                 });
             }

@@ -39,7 +39,7 @@ pub use files::Files;
 pub use gc::{Collected, GarbageError};
 pub use healthcheck::Healthcheck;
 pub use image::{Blob, Image, ImageError, Layer};
-pub use import::{ImportError, ImportOptions, Imported};
+pub use import::{Commit, ImportError, ImportOptions, Imported};
 pub use reference::{Reference, ReferenceError};
 pub use store::{ImageStore, StoreError};
 pub use unpack::{EntryError, LayerError, UnpackError, UnpackLimits};

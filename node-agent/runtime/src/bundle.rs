@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::cgroup::Cgroup;
+use crate::spec::STDIN_ANNOTATION;
 
 /// Names one container on one node: the task and the epoch it was placed with, for example `redis-0@3`.
 ///
@@ -236,6 +237,17 @@ impl Bundle {
         let env = crate::spec::environment(process.env().as_deref().unwrap_or_default(), &own);
         process.set_env(Some(env.map_err(|_| io::ErrorKind::InvalidData)?));
         Ok(())
+    }
+
+    /// Whether the container's program has a terminal.
+    pub(crate) fn has_terminal(&self) -> bool {
+        self.spec.process().as_ref().is_some_and(|process| process.terminal() == Some(true))
+    }
+
+    /// Whether the container's standard input is a pipe.
+    pub(crate) fn has_input_pipe(&self) -> bool {
+        let is_open = self.spec.annotations().as_ref().is_some_and(|all| all.contains_key(STDIN_ANNOTATION));
+        is_open && !self.has_terminal()
     }
 
     /// The overlay's upper directory. It holds what the container has changed, with the ids that the container sees.

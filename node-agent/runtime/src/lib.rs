@@ -12,8 +12,10 @@
 //! else, while it is still single-threaded.
 
 mod bundle;
+mod census;
 mod cgroup;
 mod client;
+mod copy;
 mod devices;
 mod exec;
 mod files;
@@ -29,19 +31,22 @@ mod security;
 mod shim;
 mod spec;
 mod sys;
+mod terminal;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, Role, SeedFile};
+pub use census::ProcessFacts;
 pub use cgroup::{
     Cgroup, CgroupError, CgroupRoot, Controller, CpuQuota, Hierarchy, Io, LayoutError, Limits, Pressure,
     Usage, Version,
 };
 pub use client::{
-    AdoptError, Adopted, Container, CreateError, DeleteError, Events, Process, RequestError, Runtime,
-    SPEC_FILE,
+    AdoptError, Adopted, Attachment, Container, CreateError, DeleteError, Events, Process, RequestError,
+    Runtime, SPEC_FILE,
 };
+pub use copy::CopyRequest;
 pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio, TerminalSize};
 pub use files::{replace_file, replace_file_durably};
 pub use oci_spec::runtime::{Mount, Process as ProcessSpec};
@@ -49,6 +54,7 @@ pub use process::{UserError, command_candidates, missing_file_capabilities, user
 pub use program::ProgramError;
 pub use removal::remove_tree;
 pub use security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
+pub use shim::attached::Heard;
 pub use shim::boot_ms;
 pub use shim::log::log_files;
 pub use shim::protocol::{Event, Refusal, RestoreOrder};
@@ -66,6 +72,7 @@ pub fn dispatch(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     let (name, rest) = args.split_first()?;
     match name.as_str() {
         "shim" => Some(shim::run(rest)),
+        "container-copy" => Some(copy::run(rest)),
         "container-exec" => Some(exec::run()),
         _other => None,
     }

@@ -179,7 +179,7 @@ fn prepare_mount(
 }
 
 /// The overlay over all layers, with the ids of `userns`.
-fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
+pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
     make_dir(&bundle.upper_dir(), 0o755)?;
     make_dir(&bundle.work_dir(), 0o700)?;
     let read_only = MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() };
@@ -190,6 +190,12 @@ fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, R
     let layers = bundle.layers.iter().map(lower).collect::<Result<Vec<_>, RootfsError>>()?;
     let writable = layer(&bundle.writable_dir, idmap_attr(userns))?;
     Ok(Overlay { layers, writable, owner: bundle.root_id() }.mount()?)
+}
+
+/// The overlay's upper directory, for reading. No device in it can be opened.
+pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
+    let attr = MountAttr { set: libc::MOUNT_ATTR_RDONLY | INERT, ..MountAttr::default() };
+    bind(&bundle.upper_dir(), BindOptions::default(), attr)
 }
 
 /// A detached copy of the mount at `path`.

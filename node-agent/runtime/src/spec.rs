@@ -20,6 +20,9 @@ const OPEN_FILES: u64 = 65_536;
 /// How many processes and threads a container may have, if the workload doesn't say.
 pub(crate) const PIDS: u64 = 4096;
 
+/// A specification with this annotation asks for an open standard input. The OCI has no field for that.
+pub(crate) const STDIN_ANNOTATION: &str = "dray.stdin";
+
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What a workload changes of its image's defaults. A field that is `None` or empty changes nothing.
@@ -33,6 +36,10 @@ pub struct Overrides {
     pub env: Vec<String>,
     /// Working directory.
     pub cwd: Option<PathBuf>,
+    /// Keeps standard input open for those who attach.
+    pub stdin: bool,
+    /// Gives the program a terminal.
+    pub terminal: bool,
     /// The container's host name.
     pub hostname: Option<String>,
     /// Mounts that are added to the default ones, or replace those with the same destination.
@@ -126,6 +133,9 @@ pub fn build_spec(image: &ImageConfiguration, overrides: &Overrides) -> Result<S
     let mut spec = Spec::default();
     spec.set_process(Some(process(image, overrides)?));
     spec.set_hostname(overrides.hostname.clone());
+    if overrides.stdin {
+        spec.annotations_mut().get_or_insert_default().insert(STDIN_ANNOTATION.into(), "open".into());
+    }
     spec.set_mounts(Some(mounts(&overrides.mounts)));
     spec.set_linux(Some(linux(overrides)));
     let mut root = Root::default();
@@ -138,6 +148,7 @@ pub fn build_spec(image: &ImageConfiguration, overrides: &Overrides) -> Result<S
 fn process(image: &ImageConfiguration, overrides: &Overrides) -> Result<Process, SpecError> {
     let config = image.config().clone().unwrap_or_default();
     let mut process = Process::default();
+    process.set_terminal(Some(overrides.terminal));
     process.set_args(Some(args(config.entrypoint().as_deref(), config.cmd().as_deref(), overrides)));
     process.set_env(Some(environment(config.env().as_deref().unwrap_or_default(), &overrides.env)?));
     let image_cwd = config.working_dir().as_deref().filter(|dir| !dir.is_empty()).map(PathBuf::from);

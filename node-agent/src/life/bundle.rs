@@ -116,14 +116,17 @@ pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &Instanc
         (true, false) => image.command.clone(),
     };
     let hostname = format!("HOSTNAME={}", id.task);
+    let terminal = container.tty.then(|| "TERM=xterm".to_owned());
     let image_env = image.env.iter().map(|(name, value)| format!("{name}={value}"));
     let own_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
     let image_dir = Some(&image.working_dir).filter(|dir| !dir.is_empty());
     Overrides {
         entrypoint: Some(entrypoint.clone()),
         args: Some(args),
-        env: [hostname].into_iter().chain(image_env).chain(own_env).collect(),
+        env: [hostname].into_iter().chain(terminal).chain(image_env).chain(own_env).collect(),
         cwd: container.working_dir.as_ref().or(image_dir).map(PathBuf::from),
+        stdin: container.stdin,
+        terminal: container.tty,
         hostname: Some(id.task.to_string()),
         limits: limits(container.resources.requests, container.resources.limits),
         ..Overrides::default()

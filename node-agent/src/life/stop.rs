@@ -2,6 +2,7 @@
 
 use super::Life;
 use super::bundle::stop_signal;
+use super::pause::ensure_unpaused;
 use crate::instance::find;
 use crate::machine::Machine;
 use agent_core::Event;
@@ -48,6 +49,9 @@ async fn try_stop(life: &Life, id: &InstanceId, signal: Option<String>, grace: D
         .await
         .context("its shim doesn't answer")?;
     let Adopted::Live(container, _) = found? else { return Ok(()) };
+    // A frozen program couldn't use its grace period.
+    let own = id.clone();
+    life.machine.blocking(move |machine| ensure_unpaused(machine, &own)).await?;
     let image = life.node.assignment().tasks.get(&id.task).and_then(|task| task.image.clone());
     life.machine
         .blocking(move |machine| {

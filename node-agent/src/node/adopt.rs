@@ -1,6 +1,6 @@
 //! Finds the containers that an earlier agent has left.
 //!
-//! This only looks: no container is touched, except companions that have outlived their main container.
+//! This only looks: no container is touched, except companions that have outlived their main container, or that a pause has missed.
 //! What was half made counts as failed. Once a leader has said what this
 //! node may run, it is removed or made again.
 
@@ -8,13 +8,13 @@ use super::Parts;
 use crate::clock::unix_ms;
 use crate::handle::Message;
 use crate::instance::{active, cause, find, is_companion, runtime_id};
-use crate::life::{kill_companions, model_exit, statuses, watch, watch_companions};
+use crate::life::{kill_companions, model_exit, recall_pause, statuses, watch, watch_companions};
 use crate::machine::Machine;
 use crate::probe::standing;
 use crate::receive::fetch;
 use crate::send::lift_throttle;
 use agent_core::observed::Part;
-use agent_core::{Instance, Observed, Stage};
+use agent_core::{Instance, Observed, Pause, Stage};
 use anyhow::{Context as _, Result};
 use container_runtime::{Adopted, Container, Hook, Phase, State};
 use dray_model::assignment::Assignment;
@@ -146,7 +146,10 @@ fn live(
         tracing::warn!(instance = %id, "{error:#}");
     }
     let mut instance = match state.phase {
-        // Why the container is frozen doesn't matter here. The leader's word decides what becomes of it.
+        Phase::Running if recall_pause(&parts.life.machine, id, state.paused) => {
+            Instance { pause: Pause::On, ..Instance::new(Stage::Running, unix_ms()) }
+        }
+        // A move or a checkpoint has frozen the container. The leader's word decides what becomes of it.
         Phase::Running if state.paused => Instance::new(Stage::Frozen, unix_ms()),
         Phase::Running => Instance::new(Stage::Running, state.started_at_ms.unwrap_or_else(unix_ms)),
         Phase::Restoring if state.held == Some(Hook::PostRestore) => {

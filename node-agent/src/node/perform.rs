@@ -31,6 +31,8 @@ pub(crate) fn name(action: &Action) -> &'static str {
         Action::Start(_) => "start",
         Action::Stop { .. } => "stop",
         Action::Remove => "remove",
+        Action::Pause => "pause",
+        Action::Unpause => "unpause",
         Action::Prepare(_) => "prepare",
         Action::Send(_) => "send",
         Action::Take(_) => "take a checkpoint",
@@ -79,6 +81,11 @@ pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel
             let _turn = parts.turns.take(&id).await;
             Some(send::take(&parts.source, &id, &order, &cancel).await)
         }
+        Action::Pause => {
+            let _turn = parts.turns.take(&id).await;
+            Some(life::pause(&parts.life.machine, &id).await)
+        }
+        Action::Unpause => Some(life::unpause(&parts.life.machine, &id).await),
         Action::Release => Some(receive::release(&parts.target, &id).await),
         Action::Thaw => Some(send::thaw(&parts.source, &id).await),
         Action::Remove => Some(life::remove(&parts.life, &id).await),

@@ -16,7 +16,7 @@ mod tests;
 mod tls;
 mod turns;
 
-pub(crate) use record::{recall, remember, standing};
+pub(crate) use record::{extend_start, recall, remember, standing};
 pub(crate) use turns::Turns;
 
 use crate::clock::unix_ms;

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use container_runtime::replace_file;
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
+use std::time::Duration;
 
 fn path(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_run_dir(&runtime_id(id)).join("health.json")
@@ -23,6 +24,13 @@ pub(crate) fn remember(machine: &Machine, id: &impl ContainerName, record: &Reco
     if let Err(error) = write() {
         tracing::warn!(instance = %id, "keep what the container's probes have said: {error:#}");
     }
+}
+
+/// Gives a container more time to start, because it was paused for so long.
+pub(crate) fn extend_start(machine: &Machine, id: &Member, by: Duration) {
+    let Some(mut record) = recall(machine, id) else { return };
+    record.checkup.since_ms += u64::try_from(by.as_millis()).unwrap_or_default();
+    remember(machine, id, &record);
 }
 
 /// Reads the record. `None` if there is none that can be understood.

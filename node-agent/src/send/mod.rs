@@ -33,7 +33,7 @@ pub(crate) use pages::lend as lend_pages;
 pub(crate) use sending::send;
 pub(crate) use subject::Subject;
 pub(crate) use take::take;
-pub(crate) use thaw::thaw;
+pub(crate) use thaw::{resume, thaw};
 pub(crate) use throttle::{is_throttled, lift_throttle};
 pub(crate) use version::choose as choose_version;
 

@@ -75,7 +75,7 @@ pub(crate) async fn let_go(
 }
 
 /// The main container is thawed last: as long as it is frozen, the next agent thaws all of them.
-fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
+pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active(machine, id)?.iter().skip(1) {
         if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
             container.resume()?;

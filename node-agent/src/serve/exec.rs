@@ -3,14 +3,13 @@
 //! Each command has three threads, for its output, its errors and its end, and one async task for its input. When the
 //! caller hangs up, the command is killed.
 
+use super::chosen::Chosen;
 use super::{Agent, Answers};
-use crate::instance::runtime_id;
 use anyhow::anyhow;
-use container_runtime::{Adopted, Container, Exec, ExecError, ExecRequest as Order, ExecStdio, TerminalSize};
-use dray_model::ids::{InstanceId, TaskId};
+use container_runtime::{Exec, ExecError, ExecRequest as Order, ExecStdio, TerminalSize};
 use dray_proto::v1::exec_request::Message;
 use dray_proto::v1::exec_response::Message as Said;
-use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart};
+use dray_proto::v1::{ContainerRef, ExecRequest, ExecResponse, ExecStart};
 use rustix::net::{Shutdown, shutdown};
 use rustix::termios::{Winsize, tcsetwinsize};
 use std::fs::File;
@@ -34,7 +33,12 @@ pub(super) async fn exec(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must say what to run"));
     };
-    let container = running(&agent, &start.task, &start.container).await?;
+    let chosen =
+        Chosen::find(&agent, &ContainerRef { task: start.task.clone(), container: start.container.clone() })?;
+    if chosen.task.paused {
+        return Err(chosen.refusal("is paused; run `clusterctl unpause` first"));
+    }
+    let container = chosen.running(&agent).await?;
     let order = order(&start);
     let begun = agent.machine.blocking(move |machine| Ok(container.exec(&machine.runtime, &order))).await;
     let mut exec = begun.map_err(|error| super::failed(&error))?.map_err(refused)?;
@@ -43,19 +47,6 @@ pub(super) async fn exec(
     let attended = Ends::of(stdio, start.stdin).and_then(|ends| attend(exec, ends, requests, answer));
     attended.map_err(|error| super::failed(&error.into()))?;
     Ok(ReceiverStream::new(answers))
-}
-
-/// Finds the container of a task that runs on this node.
-async fn running(agent: &Agent, task: &str, container: &str) -> Result<Container, Status> {
-    let task: TaskId = task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
-    let epoch = agent.node.assignment().tasks.get(&task).map(|assigned| assigned.epoch);
-    let epoch = epoch.ok_or_else(|| Status::not_found(format!("{task} isn't on this node")))?;
-    let id = runtime_id(&super::member(agent, &InstanceId { task: task.clone(), epoch }, container)?);
-    let adopted = agent.machine.blocking(move |machine| Ok(machine.runtime.adopt(&id)?)).await;
-    match adopted.map_err(|error| super::failed(&error))? {
-        Adopted::Live(container, _) => Ok(container),
-        Adopted::Dead(_) => Err(Status::failed_precondition(format!("{task} isn't running"))),
-    }
 }
 
 fn order(start: &ExecStart) -> Order {
@@ -173,7 +164,7 @@ async fn feed(mut requests: Streaming<ExecRequest>, input: Option<OwnedFd>, term
     }
 }
 
-fn resize(terminal: Option<&OwnedFd>, rows: u32, columns: u32) {
+pub(super) fn resize(terminal: Option<&OwnedFd>, rows: u32, columns: u32) {
     let side = |value: u32| u16::try_from(value).unwrap_or(u16::MAX);
     let size = Winsize { ws_row: side(rows), ws_col: side(columns), ws_xpixel: 0, ws_ypixel: 0 };
     if let Some(terminal) = terminal {

@@ -1,6 +1,8 @@
-//! Serves other agents and the schedulers. This file lists everything that they may ask, and who may ask it.
+//! Serves other agents and the schedulers. This file and [`containers`] list everything that they may ask, and who may ask it.
 
 mod checkpoint;
+mod chosen;
+mod containers;
 mod cost;
 mod exec;
 mod forward;
@@ -24,6 +26,7 @@ use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_model::ids::InstanceId;
 use dray_proto::tls::Peer as Caller;
+use dray_proto::v1::containers_server::ContainersServer;
 use dray_proto::v1::peer_server::{Peer, PeerServer};
 use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
 use dray_proto::v1::{
@@ -61,7 +64,7 @@ pub(crate) struct Agent {
 pub(crate) async fn serve(agent: Agent) -> Result<()> {
     let listen = agent.machine.config.listen;
     let tls = agent.machine.credentials.server();
-    let service = PeerServer::new(agent)
+    let service = PeerServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     tonic::transport::Server::builder()
@@ -73,6 +76,7 @@ pub(crate) async fn serve(agent: Agent) -> Result<()> {
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(service)
+        .add_service(ContainersServer::new(agent))
         .serve(listen)
         .await
         .with_context(|| format!("serve on {listen}"))

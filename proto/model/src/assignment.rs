@@ -68,6 +68,9 @@ pub struct TaskAssignment {
     /// Whether it has ended for good: it is never started again at this epoch, whatever is left of it here.
     #[serde(default)]
     pub ended: bool,
+    /// Whether a user wants its container frozen. This holds only for the run that `restarts` counts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
     /// Who reaches it, and whom it reaches.
     #[serde(default)]
     pub network: NetworkPolicy,
@@ -328,6 +331,9 @@ pub struct TaskReport {
     /// Each container, if the task has several.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerStatus>,
+    /// Whether it is frozen because a user wants that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
 }
 
 /// What one side says of its part in a migration.

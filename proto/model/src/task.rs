@@ -33,12 +33,23 @@ pub struct Task {
     /// The checkpoint after which it was stopped: it isn't placed until one is restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended: Option<CheckpointName>,
+    /// Whether a user wants its processes frozen. Written by that user, and cleared when this run of the container ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
 }
 
 impl Task {
     /// The task's Ethernet address.
     pub fn mac(&self) -> Mac {
         Mac::of(self.ip)
+    }
+
+    /// Whether a pause of the task as it was `before` still holds: the same processes are still there, and are to stay.
+    pub fn keeps_pause_of(&self, before: &Task) -> bool {
+        let is_same_run = (self.epoch, self.observed.restarts) == (before.epoch, before.observed.restarts);
+        is_same_run
+            && self.desired == Desired::Run
+            && matches!(self.observed.phase, TaskPhase::Running | TaskPhase::Unknown)
     }
 }
 
@@ -70,6 +81,9 @@ pub struct Observed {
     /// Each container, if the task has several.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerStatus>,
+    /// Whether its node has frozen it because a user wants that. Then it is also unready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
     /// When it last became ready, stopped to be, was started again or got another revision, by the schedulers' clock in Unix
     /// milliseconds. Zero: before anybody noted that.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -87,6 +101,7 @@ impl Observed {
             last_exit: None,
             unready: false,
             containers: Vec::new(),
+            paused: false,
             turned_ms: 0,
         }
     }

@@ -38,6 +38,7 @@ impl From<TaskAssignment> for wire::TaskAssignment {
             restore: t.restore.map(String::from).unwrap_or_default(),
             volumes: t.volumes.into_iter().map(Into::into).collect(),
             ended: t.ended,
+            paused: t.paused,
             network: Some(t.network.into()),
         }
     }
@@ -65,6 +66,7 @@ impl TryFrom<wire::TaskAssignment> for TaskAssignment {
             restore: optional(&t.restore, "restore")?,
             volumes: each(t.volumes)?,
             ended: t.ended,
+            paused: t.paused,
             network: t.network.map(TryInto::try_into).transpose()?.unwrap_or_default(),
         })
     }
@@ -296,6 +298,7 @@ impl From<TaskReport> for wire::TaskReport {
             restarts: r.restarts,
             last_exit: r.last_exit.map(Into::into),
             since_ms: r.since_ms,
+            paused: r.paused,
             unready: r.unready,
             containers: r.containers.into_iter().map(Into::into).collect(),
         }
@@ -313,6 +316,7 @@ impl TryFrom<wire::TaskReport> for TaskReport {
             restarts: r.restarts,
             last_exit: r.last_exit.map(Into::into),
             since_ms: r.since_ms,
+            paused: r.paused,
             unready: r.unready,
             containers: each(r.containers.into_iter().take(CONTAINERS_MAX).collect())?,
         })

@@ -69,6 +69,8 @@ impl From<Task> for wire::Task {
             migration: task.migration.map(String::from).unwrap_or_default(),
             labels: Default::default(),
             image: String::new(),
+            pause_wanted: task.paused,
+            paused: task.observed.paused,
             seated: false,
             restore: task.restore.map(String::from).unwrap_or_default(),
             suspended: task.suspended.map(String::from).unwrap_or_default(),

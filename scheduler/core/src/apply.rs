@@ -21,6 +21,7 @@ mod levels;
 mod migrations;
 mod network;
 mod nodes;
+mod pause;
 mod report;
 mod secrets;
 mod tasks;
@@ -184,6 +185,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::ReleaseFiles => checkpoints::release(state),
         Op::CreateTask { workload, slot } => tasks::create(state, workload, *slot),
         Op::Place { task, node } => tasks::place(state, task, node),
+        Op::PauseTask { task, paused } => pause::set(state, task, *paused),
         Op::StopTask { task } => tasks::stop(state, task),
         Op::RemoveTask { task } => tasks::remove(state, task),
         // The replica compares; the state has nothing to do with it.

@@ -106,6 +106,7 @@ fn task_assignment(
         restore: task.restore.clone(),
         volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
         ended: state.has_ended(task),
+        paused: task.paused,
         network: state.workload(&task.id.workload).map(|w| w.spec.network()).unwrap_or_default(),
     })
 }

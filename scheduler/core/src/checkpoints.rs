@@ -121,13 +121,16 @@ pub(crate) fn check(state: &State, id: &TaskId, base: Option<&CheckpointName>) -
 }
 
 /// Whether the task can be looked at: it runs, and nothing else is about to happen to it.
-fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeName, Refusal> {
+pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeName, Refusal> {
     let id = || task.id.clone();
     let Some(node) = &task.node else {
         return Err(Refusal::NotPlaced { task: id(), why: reason(state, task) });
     };
     if task.desired == Desired::Stop {
         return Err(Refusal::Stopping { task: id() });
+    }
+    if task.paused {
+        return Err(Refusal::Paused { task: id() });
     }
     if let Some(migration) = task.migration.or_else(|| lent(state, &task.id)) {
         return Err(Refusal::AlreadyMoving { task: id(), migration });

@@ -78,6 +78,13 @@ pub enum Op {
         /// Which of both.
         paused: bool,
     },
+    /// Has a task frozen, or lets it run again.
+    PauseTask {
+        /// The task.
+        task: TaskId,
+        /// Whether the task is to be frozen.
+        paused: bool,
+    },
     /// Ends a workload's tasks, then forgets it.
     DeleteWorkload {
         /// Its name.

@@ -96,6 +96,7 @@ impl Op {
             Op::PutSecret { .. } | Op::DeleteSecret { .. } => Level::SECRETS,
             Op::ApplyWorkload { spec, .. } => needed_by(spec),
             Op::ImportCheckpoint { subject, .. } => needed_by(&subject.spec),
+            Op::PauseTask { .. } => Level::SECRETS,
             Op::ScaleWorkload { .. }
             | Op::RestartWorkload { .. }
             | Op::DeleteWorkload { .. }

@@ -149,6 +149,20 @@ pub enum Refusal {
         /// Where it stands.
         phase: TaskPhase,
     },
+    /// A paused task can't be moved or saved.
+    #[error("task {task} is paused; run `clusterctl unpause {task}` first")]
+    Paused {
+        /// The task.
+        task: TaskId,
+    },
+    /// Only a running task can be paused.
+    #[error("task {task} is not running but {phase:?}; only a running task can be paused")]
+    NothingToPause {
+        /// The task.
+        task: TaskId,
+        /// Where it stands.
+        phase: TaskPhase,
+    },
     /// The task is to end.
     #[error("task {task} is being stopped")]
     Stopping {
@@ -480,6 +494,8 @@ impl Refusal {
             | Refusal::NotPlaced { .. }
             | Refusal::NotRunning { .. }
             | Refusal::Stopping { .. }
+            | Refusal::Paused { .. }
+            | Refusal::NothingToPause { .. }
             | Refusal::NeverMoves { .. }
             | Refusal::MustServe { .. }
             | Refusal::GivenUp { .. }

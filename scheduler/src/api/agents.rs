@@ -1,11 +1,53 @@
-//! Which agent has to be asked about a task.
+//! Which agent has to be asked about a task, and how its answers are passed on.
 
-use super::error::of_refusal;
+use super::Api;
+use super::error::{of_refusal, relayed};
+use super::stream::{Boxed, relay};
+use crate::agents::{MESSAGE_MAX, peer};
 use dray_model::ids::NodeName;
+use dray_proto::v1::containers_client::ContainersClient;
+use dray_proto::v1::peer_client::PeerClient;
 use scheduler_core::waiting::reason;
 use scheduler_core::{Refusal, State};
 use std::net::SocketAddr;
-use tonic::Status;
+use tonic::transport::Channel;
+use tonic::{Response, Status, Streaming};
+
+/// The connection to the agent that has a task.
+pub(super) struct Line {
+    pub(super) node: NodeName,
+    channel: Channel,
+}
+
+impl Api {
+    pub(super) async fn line_to(&self, task: &str) -> Result<Line, Status> {
+        let (node, address) = self.read(|state| owner(state, task)).await??;
+        Ok(Line { channel: self.agents.channel(&node, address)?, node })
+    }
+}
+
+impl Line {
+    pub(super) fn peer(&self) -> PeerClient<Channel> {
+        peer(self.channel.clone())
+    }
+
+    pub(super) fn containers(&self) -> ContainersClient<Channel> {
+        ContainersClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// The agent's answer, with the node's name in an error.
+    pub(super) fn answer<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, Status> {
+        answer.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
+    }
+
+    /// The agent's stream of answers as our own.
+    pub(super) fn relay<T: Send + 'static>(
+        &self,
+        answer: Result<Response<Streaming<T>>, Status>,
+    ) -> Result<Response<Boxed<T>>, Status> {
+        Ok(Response::new(relay(self.answer(answer)?, self.node.to_string())))
+    }
+}
 
 /// The node that runs a task, and where its agent serves.
 pub(super) fn owner(state: &State, task: &str) -> Result<(NodeName, SocketAddr), Status> {

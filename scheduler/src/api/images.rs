@@ -72,7 +72,7 @@ impl Images for Api {
 
 impl Api {
     /// Tells the cluster that a node has the image that a user imported.
-    async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
+    pub(super) async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
         let op = Op::ImportImage {
             node,
             reference: image.reference.clone(),

@@ -8,6 +8,7 @@
 mod agents;
 mod checkpoints;
 mod cluster;
+mod containers;
 pub mod error;
 mod images;
 mod migrations;
@@ -35,6 +36,7 @@ use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::InterceptedService;
 use wire::checkpoints_server::CheckpointsServer;
 use wire::cluster_server::ClusterServer;
+use wire::containers_server::ContainersServer;
 use wire::images_server::ImagesServer;
 use wire::migrations_server::MigrationsServer;
 use wire::node_secrets_server::NodeSecretsServer;
@@ -70,7 +72,7 @@ impl Api {
             )+};
         }
         add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
-        add!(ClusterServer, VolumesServer, SecretsServer);
+        add!(ClusterServer, ContainersServer, VolumesServer, SecretsServer);
         routes.add_service(NodeSecretsServer::new(self.clone()));
     }
 

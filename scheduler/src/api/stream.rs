@@ -4,7 +4,7 @@ use super::error::relayed;
 use futures::{Stream, StreamExt, stream};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 /// A stream of answers.
 pub(super) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -39,6 +39,15 @@ pub(super) fn until_broken<T: Send + 'static>(
         std::future::ready(message)
     });
     (stream::iter([first]).chain(rest), broken)
+}
+
+/// A user's first message and the others as one stream to an agent. If the user's stream breaks, the agent's ends as if the user
+/// had closed it.
+pub(super) fn joined<T: Send + 'static>(
+    first: T,
+    rest: Streaming<T>,
+) -> impl Stream<Item = T> + Send + 'static {
+    until_broken(first, rest, |_| Ok(())).0
 }
 
 /// An agent's answers as our own, with its name at every error.

@@ -1,21 +1,19 @@
 //! The service `Tasks`. Logs and Exec are relayed to the agent of the task's
 //! node; when either side goes, the other's stream is dropped, which ends it.
 
-use super::Api;
-use super::agents::owner;
-use super::error::{missing, of_refusal, parsed, relayed};
+use super::error::{missing, of_refusal, parsed};
 use super::select::Selector;
-use super::stream::{Boxed, relay};
+use super::stream::{Boxed, joined};
 use super::watch::Watched;
 use super::workloads::labels_of;
+use super::{Api, WriteOptions, gone};
 use crate::clock::now_ms;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::spec::{Container, Labels};
 use dray_model::{Task, Workload};
 use dray_proto::v1 as wire;
-use futures::{StreamExt, stream};
 use scheduler_core::waiting::Reasons;
-use scheduler_core::{Change, Refusal, State};
+use scheduler_core::{Change, Op, Refusal, State};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use tonic::{Request, Response, Status, Streaming};
@@ -64,10 +62,8 @@ impl Tasks for Api {
 
     async fn logs(&self, request: Request<wire::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
-        let (node, address) = self.read(|state| owner(state, &request.task)).await??;
-        let answer = self.agents.of(&node, address)?.logs(request).await;
-        let lines = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        Ok(Response::new(relay(lines, node.to_string())))
+        let line = self.line_to(&request.task).await?;
+        line.relay(line.peer().logs(request).await)
     }
 
     async fn exec(
@@ -77,13 +73,8 @@ impl Tasks for Api {
         let mut input = request.into_inner();
         let first = input.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = &first.message else { return Err(missing("start")) };
-        let (node, address) = self.read(|state| owner(state, &start.task)).await??;
-        // A broken input ends the agent's stream as if the user had closed it.
-        let rest = input.take_while(|message| std::future::ready(message.is_ok()));
-        let messages = stream::iter([Ok(first)]).chain(rest).filter_map(|m| std::future::ready(m.ok()));
-        let answer = self.agents.of(&node, address)?.exec(messages).await;
-        let output = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        Ok(Response::new(relay(output, node.to_string())))
+        let line = self.line_to(&start.task).await?;
+        line.relay(line.peer().exec(joined(first, input)).await)
     }
 
     async fn forward(
@@ -94,14 +85,20 @@ impl Tasks for Api {
         let first = input.message().await?.and_then(|first| first.message);
         let Some(wire::forward_request::Message::Start(start)) = first else { return Err(missing("start")) };
         let task = self.read(|state| reachable(state, &start.to)).await??.to_string();
-        let (node, address) = self.read(|state| owner(state, &task)).await??;
+        let line = self.line_to(&task).await?;
         let start = wire::ForwardStart { to: task, ..start };
         let first = wire::ForwardRequest { message: Some(wire::forward_request::Message::Start(start)) };
-        let rest = input.take_while(|message| std::future::ready(message.is_ok()));
-        let messages = stream::iter([Ok(first)]).chain(rest).filter_map(|m| std::future::ready(m.ok()));
-        let answer = self.agents.of(&node, address)?.forward(messages).await;
-        let output = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        Ok(Response::new(relay(output, node.to_string())))
+        line.relay(line.peer().forward(joined(first, input)).await)
+    }
+
+    async fn pause(&self, request: Request<wire::PauseTaskRequest>) -> Result<Response<wire::Task>, Status> {
+        let wire::PauseTaskRequest { name, paused, request_id, validate_only } = request.into_inner();
+        let task: TaskId = parsed(&name, "name")?;
+        let op = Op::PauseTask { task: task.clone(), paused };
+        let written = self.write(op, WriteOptions { request_id, validate_only }, |state, _| {
+            state.task(&task).map(|found| render_task(state, found, &mut Reasons::new(state)))
+        });
+        written.await?.map(Response::new).ok_or_else(|| gone(&name))
     }
 }
 

@@ -11,6 +11,7 @@ use dray_model::task::Exit;
 mod adopted;
 mod health;
 mod lending;
+mod pausing;
 mod taking;
 
 fn template() -> Template {
@@ -32,6 +33,7 @@ fn task(epoch: u64, desired: Desired) -> TaskAssignment {
         restore: None,
         volumes: Vec::new(),
         ended: false,
+        paused: false,
         network: Default::default(),
     }
 }

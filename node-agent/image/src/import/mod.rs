@@ -4,6 +4,7 @@
 //! Everything is staged and verified first; an image becomes visible by its name, in the last step. A failed import
 //! leaves nothing.
 
+mod commit;
 mod docker;
 mod error;
 mod oci;
@@ -25,6 +26,7 @@ use crate::reference::Reference;
 use crate::store::ImageStore;
 use crate::stream::read_document;
 
+pub use self::commit::Commit;
 pub use self::error::ImportError;
 pub(crate) use self::oci::REF_NAME;
 

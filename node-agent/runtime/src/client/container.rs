@@ -1,7 +1,7 @@
 //! One container, as its agent sees it. Each method is a request to the container's shim.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -27,6 +27,15 @@ pub struct Container {
     instance: InstanceId,
     dir: PathBuf,
     run_dir: PathBuf,
+}
+
+/// The streams of a container's first process. Neither descriptor blocks.
+#[derive(Debug)]
+pub struct Attachment {
+    /// Each read gives one packet for [`crate::Heard::parse`].
+    pub output: OwnedFd,
+    /// The master of the container's terminal, or the pipe to its standard input. Only the shim may read from it.
+    pub input: Option<OwnedFd>,
 }
 
 /// Why a request to a shim failed.
@@ -189,7 +198,7 @@ impl Container {
     /// # Errors
     /// As [`Container::status`]. The shim refuses when the container lacks no memory.
     pub fn supply(&self) -> Result<Line, RequestError> {
-        let (channel, _) = self.exchange(&Request::Supply, &[])?;
+        let (channel, ..) = self.exchange(&Request::Supply, &[])?;
         Ok(Line::new(channel.into_fd()))
     }
 
@@ -220,6 +229,16 @@ impl Container {
         Ok(Events::new(channel))
     }
 
+    /// Attaches to the container's first process.
+    ///
+    /// # Errors
+    /// As [`Container::status`]. The shim refuses unless the container runs.
+    pub fn attach(&self) -> Result<Attachment, RequestError> {
+        let (channel, _, mut fds) = self.exchange(&Request::Attach, &[])?;
+        rustix::io::ioctl_fionbio(&channel, true).map_err(|errno| self.talk(errno.into()))?;
+        Ok(Attachment { output: channel.into_fd(), input: fds.pop() })
+    }
+
     /// Runs another command in the container.
     ///
     /// # Errors
@@ -242,16 +261,21 @@ impl Container {
         Ok(self.exchange(request, fds)?.1)
     }
 
-    fn exchange(&self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<(Channel, State), RequestError> {
+    fn exchange(
+        &self,
+        request: &Request,
+        fds: &[BorrowedFd<'_>],
+    ) -> Result<(Channel, State, Vec<OwnedFd>), RequestError> {
         let channel = self.connect()?;
         let exchange = || {
             channel.set_timeout(SHIM_ANSWER_TIMEOUT)?;
             channel.send_with(request, fds)?;
-            channel.receive::<Reply>()?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+            let (reply, fds) = channel.receive_with::<Reply>()?;
+            Ok((reply.ok_or(io::ErrorKind::UnexpectedEof)?, fds))
         };
         match exchange().map_err(|cause| self.talk(cause))? {
-            Reply::Done { state } => Ok((channel, *state)),
-            Reply::Refused { refusal } => Err(refusal.into()),
+            (Reply::Done { state }, fds) => Ok((channel, *state, fds)),
+            (Reply::Refused { refusal }, _) => Err(refusal.into()),
         }
     }
 

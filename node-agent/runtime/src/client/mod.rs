@@ -25,7 +25,7 @@ use crate::shim::channel;
 use crate::shim::protocol::{Request, RestoreOrder};
 use crate::shim::state::{State, StateError, read_state};
 
-pub use container::{Container, RequestError};
+pub use container::{Attachment, Container, RequestError};
 pub use delete::DeleteError;
 pub(crate) use delete::read_bundle;
 pub use events::Events;

@@ -14,14 +14,11 @@ use nix::unistd::{
     Gid, Pid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, setgroups, setresgid, setresuid, setsid,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, major, minor, openat};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
-use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
-use rustix::termios::{Winsize, tcsetwinsize};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{ExecExit, ExecRequest, Job, Notice, Order, TerminalSize};
+use super::{ExecExit, ExecRequest, Job, Notice, Order};
 use crate::bundle::Bundle;
 use crate::cgroup::{CgroupError, Entry};
 use crate::client::{Process, read_bundle};
@@ -32,6 +29,7 @@ use crate::shim::protocol::Refusal;
 use crate::sys::{
     CloneOptions, Forked, clone3, close_all_but, default_signal_actions, exit_now, send_signal, take_stdin,
 };
+use crate::terminal::open_terminal;
 use container_checkpoint::chain;
 
 /// How long a killed command may take to end.
@@ -245,25 +243,6 @@ fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperE
             (None, _) => return Ok(master),
         }
     }
-}
-
-/// A terminal of the container's own devpts, so that its name means something inside: master and slave.
-fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
-    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let master = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
-    // The container's root may have put something else there.
-    let stat = fstat(&master)?;
-    let is_ptmx = FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice
-        && (major(stat.st_rdev), minor(stat.st_rdev)) == (5, 2);
-    if !is_ptmx {
-        return Err(io::Error::other("/dev/pts/ptmx is no terminal multiplexer"));
-    }
-    rustix::io::ioctl_fionbio(&master, false)?;
-    unlockpt(&master)?;
-    let slave = ioctl_tiocgptpeer(&master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
-    let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
-    tcsetwinsize(&master, size)?;
-    Ok((master, slave))
 }
 
 /// The container's own process with the request's differences.

@@ -31,12 +31,14 @@ use thiserror::Error;
 
 use crate::bundle::{Bundle, Role};
 use crate::cgroup::{CgroupError, Entry};
+use crate::exec::TerminalSize;
 use crate::process::{Program, ProgramError};
 use crate::rootfs::{Rootfs, Step, Steps};
 use crate::shim::channel::Channel;
 use crate::shim::protocol::Refusal;
 use crate::shim::state::External;
 use crate::sys::{close_all_but, default_signal_actions, exit_now};
+use crate::terminal::open_terminal;
 use container_checkpoint::chain;
 
 use assemble::AssembleError;
@@ -53,7 +55,7 @@ pub(crate) enum Cue {
 /// What init tells the shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// All is made and checked. The paths that were masked.
+    /// All is made and checked. The paths that were masked. Comes with the terminal's master, if there is one.
     Ready { masked: Vec<External> },
     /// It can't go on.
     Failed { refusal: Refusal },
@@ -64,6 +66,8 @@ pub(crate) enum Report {
 pub(crate) struct Init<'a> {
     pub bundle: &'a Bundle,
     pub channel: Channel,
+    /// The end for standard input, if that is a pipe.
+    pub stdin: Option<OwnedFd>,
     /// The ends for standard output and standard error.
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
@@ -118,8 +122,9 @@ impl Init<'_> {
         become_leader().map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
         // First of all, so that the container pays for what is made in it. The cgroup namespace begins where we are then.
         entry.pass()?;
-        close_all_but(&[self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()])
-            .map_err(step("close what the shim has open"))?;
+        let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
+        needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
+        close_all_but(&needed).map_err(step("close what the shim has open"))?;
         let rootfs = self.wait_for_pieces()?;
         become_root(self.bundle).map_err(step("become root of the user namespace"))?;
         let masked = assemble::assemble(self.bundle, rootfs)?;
@@ -129,15 +134,24 @@ impl Init<'_> {
         unshare(CloneFlags::CLONE_NEWCGROUP)
             .map_err(|errno| step("make a cgroup namespace")(errno.into()))?;
         self.connect_stdio().map_err(step("connect standard input and output"))?;
+        let master = self.bundle.has_terminal().then(connect_terminal);
+        let master = master.transpose().map_err(step("make a terminal"))?;
         let program = (self.bundle.role != Role::Main).then(|| self.look_up()).transpose()?;
-        self.channel.send(&Report::Ready { masked }).map_err(InitError::Channel)?;
+        self.channel
+            .send_with(&Report::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
+            .map_err(InitError::Channel)?;
         Ok(program)
     }
 
     fn look_up(&self) -> Result<Program, InitError> {
         let process = self.bundle.spec.process().as_ref().ok_or(InitError::NoProcess)?;
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        Ok(Program::look_up(process, self.bundle.user.as_deref(), seccomp)?)
+        let program = Program::look_up(process, self.bundle.user.as_deref(), seccomp)?;
+        if self.bundle.has_terminal() {
+            std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
+                .map_err(step("give the terminal to the program's user"))?;
+        }
+        Ok(program)
     }
 
     fn wait_for_pieces(&self) -> Result<Rootfs, InitError> {
@@ -158,12 +172,25 @@ impl Init<'_> {
         }
     }
 
-    /// Standard input is the container's own `/dev/null`: one of the node's couldn't be checkpointed.
+    /// Without a pipe, standard input is the container's own `/dev/null`: one of the node's couldn't be checkpointed.
     fn connect_stdio(&self) -> io::Result<()> {
-        dup2_stdin(File::open("/dev/null")?)?;
+        match &self.stdin {
+            Some(pipe) => dup2_stdin(pipe)?,
+            None => dup2_stdin(File::open("/dev/null")?)?,
+        }
         dup2_stdout(&self.stdout)?;
         Ok(dup2_stderr(&self.stderr)?)
     }
+}
+
+/// Replaces all three streams by a new terminal. Returns the terminal's master.
+fn connect_terminal() -> io::Result<OwnedFd> {
+    let (master, slave) = open_terminal(TerminalSize { rows: 24, columns: 80 })?;
+    rustix::process::ioctl_tiocsctty(&slave)?;
+    dup2_stdin(&slave)?;
+    dup2_stdout(&slave)?;
+    dup2_stderr(&slave)?;
+    Ok(master)
 }
 
 /// The first process of a session that lies within the container (else it couldn't be checkpointed), with no signal

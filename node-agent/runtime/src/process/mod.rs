@@ -119,6 +119,11 @@ impl Program {
         })
     }
 
+    /// The user id that the program will have.
+    pub(crate) fn uid(&self) -> u32 {
+        self.identity.uid
+    }
+
     /// Becomes the program. Returns only if that failed.
     pub(crate) fn execute(&self) -> ProgramError {
         match self.give_up_privileges() {

@@ -33,6 +33,8 @@ pub(super) struct Waiting {
     pub pidfd: OwnedFd,
     pub gate: Gate,
     pub externals: Vec<External>,
+    /// The master of init's terminal.
+    pub terminal: Option<OwnedFd>,
 }
 
 /// Holds init until it is opened. Dropped unopened, it ends init.
@@ -84,7 +86,7 @@ pub(super) fn create(
 ) -> Result<Waiting, CreateError> {
     let (pid, pidfd, channel) = give_birth(bundle, main, ends)?;
     match raise(bundle, pid, &channel) {
-        Ok(externals) => Ok(Waiting { pid, pidfd, gate: Gate(channel), externals }),
+        Ok((externals, terminal)) => Ok(Waiting { pid, pidfd, gate: Gate(channel), externals, terminal }),
         Err(error) => {
             // It may have ended by itself already; either way it is our child to reap.
             let _gone = pidfd_send_signal(&pidfd, Signal::KILL);
@@ -115,13 +117,17 @@ fn give_birth(
             // Init must see the end of the socket when the shim dies, so it may not hold the shim's side itself.
             drop(ours);
             let channel = Channel::new(theirs);
-            Init { bundle, channel, stdout: ends.stdout, stderr: ends.stderr }.run(entry)
+            Init { bundle, channel, stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr }.run(entry)
         }
     }
 }
 
-/// Leads init through its steps up to the gate. Returns the mounts that were made outside.
-fn raise(bundle: &Bundle, pid: i32, channel: &Channel) -> Result<Vec<External>, CreateError> {
+/// Leads init through its steps up to the gate. Returns the mounts that were made outside, and the master of init's terminal.
+fn raise(
+    bundle: &Bundle,
+    pid: i32,
+    channel: &Channel,
+) -> Result<(Vec<External>, Option<OwnedFd>), CreateError> {
     channel.set_timeout(INIT_STEP_TIMEOUT).map_err(failed("set a timeout"))?;
     set_oom_score(bundle, pid)?;
     let userns = match bundle.role.shares() {
@@ -134,12 +140,12 @@ fn raise(bundle: &Bundle, pid: i32, channel: &Channel) -> Result<Vec<External>, 
     fds.extend(rootfs.below.mounts.iter().map(AsFd::as_fd));
     let told = channel.send_with(&Cue::Assemble { steps: rootfs.below.steps }, &fds);
     // If init has ended it left its reason behind, which says more than a broken pipe.
-    match (channel.receive::<Report>(), told) {
-        (Ok(Some(Report::Ready { masked })), Ok(())) => {
+    match (channel.receive_with::<Report>(), told) {
+        (Ok((Some(Report::Ready { masked }), mut master)), Ok(())) => {
             externals.extend(masked);
-            Ok(externals)
+            Ok((externals, master.pop()))
         }
-        (Ok(Some(Report::Failed { refusal })), _) => Err(refusal.into()),
+        (Ok((Some(Report::Failed { refusal }), _)), _) => Err(refusal.into()),
         (_, Err(cause)) => Err(failed("hand init its mounts")(cause)),
         (Ok(_), Ok(())) => Err(CreateError::InitGone),
         (Err(cause), Ok(())) => Err(failed("hear from init")(cause)),

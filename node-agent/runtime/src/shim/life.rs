@@ -50,7 +50,9 @@ impl Shim {
         {
             complain("write the log", &cause);
         }
-        self.output = None;
+        if let Some(mut output) = self.output.take() {
+            output.listeners.tell_exit(code);
+        }
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
         let exit = Exit { code, signal, oom, finished_at_ms: now_ms(), error };
         self.state.phase = Phase::Exited;

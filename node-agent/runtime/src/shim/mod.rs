@@ -6,10 +6,12 @@
 //!
 //! If the shim dies, its container dies with it: nobody would be left to freeze it when its lease ends.
 
+pub(crate) mod attached;
 pub(crate) mod channel;
 mod companion;
 mod create;
 mod filling;
+mod input;
 mod life;
 pub(crate) mod log;
 mod output;

@@ -1,4 +1,6 @@
 //! A container's standard output and error: from its pipes into its log, line by line.
+//!
+//! A container with a terminal has one stream, which is read from the terminal's master.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -8,14 +10,17 @@ use rustix::fs::{Mode, fchmod, fchown};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Gid, Uid};
 
+use super::attached::{Heard, Listeners};
+use super::input::Input;
 use super::log::Log;
 
 /// A line longer than this is split.
-const LINE_BYTES_MAX: usize = 16 << 10;
+pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// The container's ends of its pipes.
 #[derive(Debug)]
 pub(super) struct ContainerEnds {
+    pub stdin: Option<OwnedFd>,
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
 }
@@ -26,6 +31,10 @@ pub(super) struct Output {
     streams: Vec<Stream>,
     log: Log,
     buffer: Vec<u8>,
+    input: Option<Input>,
+    /// The master of the container's terminal.
+    pub terminal: Option<OwnedFd>,
+    pub listeners: Listeners,
 }
 
 #[derive(Debug)]
@@ -46,7 +55,31 @@ impl Output {
         let stream =
             |name, pipe: OwnedFd| Stream { name, pipe: pipe.into(), partial: Vec::new(), open: true };
         let streams = vec![stream("stdout", stdout_pipe), stream("stderr", stderr_pipe)];
-        Ok((Self { streams, log, buffer: vec![0; LINE_BYTES_MAX] }, ContainerEnds { stdout, stderr }))
+        let buffer = vec![0; LINE_BYTES_MAX];
+        let output =
+            Self { streams, log, buffer, input: None, terminal: None, listeners: Listeners::default() };
+        Ok((output, ContainerEnds { stdin: None, stdout, stderr }))
+    }
+
+    /// Makes a pipe for standard input, and returns the container's end.
+    pub(super) fn open_input(&mut self, owner: u32) -> io::Result<OwnedFd> {
+        let (input, theirs) = Input::new(owner, self.log.beside("stdin"))?;
+        self.input = Some(input);
+        Ok(theirs)
+    }
+
+    /// Reads standard output from the terminal from now on, if there is one. The container must have opened the terminal.
+    pub(super) fn read_terminal(&mut self) -> io::Result<()> {
+        let Some(master) = &self.terminal else { return Ok(()) };
+        rustix::io::ioctl_fionbio(master, true)?;
+        self.streams[0].pipe = master.try_clone()?.into();
+        self.streams[0].open = true;
+        Ok(())
+    }
+
+    /// Where the container's input is written: its terminal or its pipe.
+    pub(super) fn input(&self) -> Option<BorrowedFd<'_>> {
+        self.terminal.as_ref().map(AsFd::as_fd).or(self.input.as_ref().map(Input::writer))
     }
 
     /// The pipes to wait for, by index.
@@ -89,7 +122,7 @@ impl Output {
             }
             stream.partial.clear();
         }
-        Ok(())
+        self.input.as_mut().map_or(Ok(()), Input::put_aside)
     }
 
     /// Goes on with the log and the lines that are there.
@@ -103,20 +136,25 @@ impl Output {
             }
             fs::remove_file(&path)?;
         }
-        Ok(())
+        self.input.as_mut().map_or(Ok(()), Input::take_up)
     }
 
     /// `false` when nothing was there.
     fn read_once(&mut self, index: usize) -> io::Result<bool> {
         let stream = &mut self.streams[index];
-        match stream.pipe.read(&mut self.buffer) {
+        // A terminal that everybody has closed gives an error instead of an end.
+        let ended =
+            |cause: io::Error| if cause.raw_os_error() == Some(libc::EIO) { Ok(0) } else { Err(cause) };
+        match stream.pipe.read(&mut self.buffer).or_else(ended) {
             Ok(0) => {
                 stream.open = false;
                 self.end_line(index)?;
                 Ok(false)
             }
             Ok(length) => {
-                stream.take(&self.buffer[..length], &mut self.log)?;
+                let bytes = &self.buffer[..length];
+                self.listeners.tell(if index == 0 { Heard::Stdout(bytes) } else { Heard::Stderr(bytes) });
+                stream.take(bytes, &mut self.log)?;
                 Ok(true)
             }
             Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => Ok(false),
@@ -162,9 +200,14 @@ impl Stream {
 fn pipe(owner: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let (ours, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
     rustix::io::ioctl_fionbio(&ours, true)?;
-    fchown(&theirs, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)))?;
-    fchmod(&theirs, Mode::from_raw_mode(0o666))?;
+    hand_over(&theirs, owner)?;
     Ok((ours, theirs))
+}
+
+/// Gives a pipe to the container's root, and lets all of the container's users open it.
+pub(super) fn hand_over(pipe: &OwnedFd, owner: u32) -> io::Result<()> {
+    fchown(pipe, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)))?;
+    Ok(fchmod(pipe, Mode::from_raw_mode(0o666))?)
 }
 
 /// What a checkpoint knows a pipe by.

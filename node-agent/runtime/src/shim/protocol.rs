@@ -26,6 +26,9 @@ pub(crate) enum Request {
     Status,
     /// Send every change as an [`Event`], the present state first.
     Subscribe,
+    /// Send the container's output on this connection from now on ([`super::attached`]). The reply comes with the descriptor
+    /// for the container's input, if there is one.
+    Attach,
     /// Make cgroup, namespaces and root file system from `spec.json`, and hold init at the gate.
     Create,
     /// Make cgroup and mounts for a container that will be restored, and start CRIU, but no process of the container.

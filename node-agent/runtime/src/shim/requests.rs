@@ -37,6 +37,9 @@ impl Shim {
             }
             return;
         }
+        if request == Request::Attach && self.state.phase == Phase::Running {
+            return self.attach(peer);
+        }
         let destroys = request == Request::Destroy;
         let reply = match self.perform(request, fds) {
             Ok(()) if destroys => return self.waiting_for_end.push(peer),
@@ -45,6 +48,14 @@ impl Shim {
         };
         if let Err(cause) = peer.send(&reply) {
             complain("answer a request", &cause);
+        }
+    }
+
+    fn attach(&mut self, peer: Channel) {
+        let Some(output) = &mut self.output else { return };
+        let agreed = Reply::Done { state: Box::new(self.state.clone()) };
+        if peer.send_with(&agreed, output.input().as_slice()).is_ok() {
+            output.listeners.add(peer.into_fd());
         }
     }
 
@@ -65,6 +76,7 @@ impl Shim {
             Request::PutAside => self.put_aside(),
             Request::Lease { until_ms } => self.set_lease(until_ms),
             Request::Restore => self.begin_restore(fds),
+            Request::Attach => Err(gone("attach")),
             Request::Supply => Err(gone("supply")),
             Request::Answer { hook, proceed } => self.answer(hook, proceed),
             Request::Shutdown => self.shutdown(),
@@ -104,6 +116,10 @@ impl Shim {
         let ends = self.open_output().map_err(refused)?;
         let main = self.find_main().map_err(refused)?;
         let waiting = create(&self.bundle, main.as_ref(), ends)?;
+        if let Some(output) = &mut self.output {
+            output.terminal = waiting.terminal;
+            output.read_terminal().map_err(refused)?;
+        }
         self.state.init = ProcessId::of(waiting.pid);
         self.state.externals = waiting.externals;
         self.state.phase = Phase::Created;
@@ -117,9 +133,13 @@ impl Shim {
     /// Makes the pipes, and returns the container's ends.
     pub(super) fn open_output(&mut self) -> io::Result<ContainerEnds> {
         let log = Log::open(&self.dir.join("logs"), self.bundle.logs)?;
-        let (output, ends) = Output::new(log, self.bundle.root_id())?;
+        let (mut output, mut ends) = Output::new(log, self.bundle.root_id())?;
+        if self.bundle.has_input_pipe() {
+            ends.stdin = Some(output.open_input(self.bundle.root_id())?);
+        }
+        let stdin = ends.stdin.as_ref().map(|pipe| pipe_inode(pipe.as_fd())).transpose()?;
         self.state.stdio =
-            [None, Some(pipe_inode(ends.stdout.as_fd())?), Some(pipe_inode(ends.stderr.as_fd())?)];
+            [stdin, Some(pipe_inode(ends.stdout.as_fd())?), Some(pipe_inode(ends.stderr.as_fd())?)];
         self.output = Some(output);
         Ok(ends)
     }

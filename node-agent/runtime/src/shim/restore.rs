@@ -24,7 +24,7 @@ use thiserror::Error;
 
 use super::create::prepare_cgroup;
 use super::life::now_ms;
-use super::output::ContainerEnds;
+use super::output::{ContainerEnds, Output};
 use super::protocol::{Event, Refusal, RestoreOrder};
 use super::requests::refused;
 use super::state::{Backing, External, Hook, Phase, ProcessId};
@@ -113,7 +113,7 @@ impl Shim {
             .map_err(|error| chain(&error))
             .and_then(|late| attach_late(&late, &root).map_err(|error| chain(&error)));
         let restored = mounted.and_then(|()| {
-            criu.run(&mut |notification| self.on_hook(&notification)).map_err(|error| chain(&error))
+            criu.run(&mut |notification| self.on_hook(notification)).map_err(|error| chain(&error))
         });
         self.restoring = None;
         match restored {
@@ -123,7 +123,7 @@ impl Shim {
     }
 
     /// A point of CRIU's work. Most pass.
-    fn on_hook(&mut self, notification: &Notification) -> Answer {
+    fn on_hook(&mut self, notification: Notification) -> Answer {
         let hook = match &notification.event {
             // The agent connects the network of the main container only.
             CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
@@ -132,12 +132,17 @@ impl Shim {
             }
             CriuEvent::SetupNamespaces => Hook::SetupNamespaces,
             CriuEvent::PostRestore => Hook::PostRestore,
+            CriuEvent::OrphanPtsMaster => {
+                if let Some(output) = self.output.as_mut().filter(|_| self.bundle.has_terminal()) {
+                    output.terminal = output.terminal.take().or(notification.fd);
+                }
+                return Ok(());
+            }
             CriuEvent::PreDump
             | CriuEvent::QueryExtFiles
             | CriuEvent::PostDump
             | CriuEvent::PreRestore
             | CriuEvent::PostSetupNamespaces
-            | CriuEvent::OrphanPtsMaster
             | CriuEvent::PreResume
             | CriuEvent::PostResume
             | CriuEvent::Other(_) => return Ok(()),
@@ -184,6 +189,9 @@ impl Shim {
             // It has ended already, or it would outlive us: then the agent, which finds no shim, kills what is in the
             // cgroup.
             complain("have the container end with its shim", &error);
+        }
+        if let Some(Err(cause)) = self.output.as_mut().map(Output::read_terminal) {
+            complain("read the container's terminal", &cause);
         }
         self.state.init = ProcessId::of(pid).or(self.state.init);
         self.init = Some(pidfd);
@@ -248,7 +256,11 @@ fn start_criu(
         log_level: order.log_level,
         connections: order.connections,
     };
-    prepare(&criu, spec, [None, Some(ends.stdout.as_fd()), Some(ends.stderr.as_fd())])
+    prepare(
+        &criu,
+        spec,
+        [ends.stdin.as_ref().map(AsFd::as_fd), Some(ends.stdout.as_fd()), Some(ends.stderr.as_fd())],
+    )
 }
 
 /// CRIU's child enters the container's user namespace before it opens the mounts staged below `run_dir`.

@@ -71,6 +71,7 @@ fn observed(state: &State, task: &Task, report: &TaskReport) -> Observed {
         message: report.message.clone(),
         restarts: report.restarts,
         last_exit: report.last_exit,
+        paused: report.paused && state.level() >= Rules::SECRETS,
         unready: report.unready && report.phase == TaskPhase::Running && state.level() >= Rules::VOLUMES,
         containers: if state.level() >= Rules::SECRETS { report.containers.clone() } else { Vec::new() },
         turned_ms: old.turned_ms,

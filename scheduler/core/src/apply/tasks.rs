@@ -57,6 +57,7 @@ pub(super) fn put_new(
         created_ms: now_ms,
         restore,
         suspended: None,
+        paused: false,
     });
 }
 

@@ -194,6 +194,9 @@ fn check_task(state: &State, task: &Task, policy: &MigrationPolicy) -> Result<No
     if task.desired == Desired::Stop {
         return Err(Refusal::Stopping { task: id() });
     }
+    if task.paused {
+        return Err(Refusal::Paused { task: id() });
+    }
     if let Some(migration) = task.migration {
         return Err(Refusal::AlreadyMoving { task: id(), migration });
     }

@@ -148,6 +148,7 @@ impl State {
     /// Writes a task, new or changed.
     pub(crate) fn put_task(&mut self, mut task: Task) {
         let old = self.tables.tasks.get(&task.id).cloned();
+        task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
         if self.level() >= Level::VOLUMES {
             let turned_ms =
                 old.as_ref().filter(|old| !has_turned(old, &task)).map(|old| old.observed.turned_ms);
@@ -443,6 +444,7 @@ fn told_of(task: &Task) -> impl PartialEq + use<'_> {
         &task.node,
         task.epoch,
         task.desired,
+        task.paused,
         task.revision,
         &task.restore,
         task.observed.restarts,

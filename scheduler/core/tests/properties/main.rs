@@ -420,6 +420,7 @@ impl World {
             last_exit: None,
             since_ms: self.now_ms,
             containers: Vec::new(),
+            paused: false,
             unready: false,
         });
         let tasks = tasks.collect();
@@ -585,6 +586,7 @@ impl World {
             last_exit: None,
             since_ms: self.now_ms,
             containers: Vec::new(),
+            paused: false,
             unready: false,
         };
         let session = self.state.session(name)?;

@@ -198,6 +198,8 @@ impl Bench {
             "pause" | "resume" => {
                 Op::HoldUpdate { name: words.at(1).parse().unwrap(), paused: words.at(0) == "pause" }
             }
+            "pause-task" => Op::PauseTask { task: words.at(1).parse().unwrap(), paused: true },
+            "unpause-task" => Op::PauseTask { task: words.at(1).parse().unwrap(), paused: false },
             "cordon" => Op::Cordon { node: name(words.at(1)) },
             "uncordon" => Op::Uncordon { node: name(words.at(1)) },
             "drain" => Op::Drain { node: name(words.at(1)) },
@@ -361,6 +363,7 @@ impl Bench {
             }),
             since_ms: self.now_ms,
             containers: Vec::new(),
+            paused: false,
             unready: words.key("ready") == Some("no"),
         }
     }
@@ -386,6 +389,7 @@ impl Bench {
             last_exit: None,
             since_ms: self.now_ms,
             containers: Vec::new(),
+            paused: false,
             unready: false,
         });
         let (tasks, session) = (tasks.collect(), self.state.session(node).unwrap_or(0));

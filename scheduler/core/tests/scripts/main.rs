@@ -98,6 +98,7 @@ scripts!(
     restoring,
     policies,
     readiness,
+    pausing,
     silent,
     updating,
     volumes,

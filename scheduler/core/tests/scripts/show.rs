@@ -84,6 +84,7 @@ fn op(op: &Op) -> String {
         | Op::RestartWorkload { .. }
         | Op::UndoWorkload { .. }
         | Op::HoldUpdate { .. }
+        | Op::PauseTask { .. }
         | Op::DeleteVolume { .. }
         | Op::AttachVolume { .. }
         | Op::ImportVolume { .. }

@@ -26,6 +26,7 @@ mod several;
 mod soak;
 mod unwinding;
 mod updates;
+mod verbs;
 mod volumes;
 
 use dray_e2e::cluster::Size;

@@ -70,6 +70,8 @@ pub(super) fn name(action: &Action) -> &'static str {
         Action::Release => "to release",
         Action::Lend => "to lend",
         Action::Thaw => "to thaw",
+        Action::Pause => "to pause",
+        Action::Unpause => "to unpause",
         Action::Cancel => "to give up",
     }
 }
@@ -91,6 +93,7 @@ impl Node {
             Action::Take(order) => Task::Take(order),
             Action::Release => Task::Release,
             Action::Thaw => Task::Thaw,
+            Action::Pause | Action::Unpause => unreachable!("the simulated user pauses no task"),
             // Whoever asks for memory is answered from now on, as before.
             Action::Lend => return,
             Action::Cancel => {

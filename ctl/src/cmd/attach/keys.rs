@@ -1,0 +1,72 @@
+//! The keys by which a user detaches from a container.
+
+use std::str::FromStr;
+
+/// Looks for a sequence of keys in what a user types.
+#[derive(Debug, Clone)]
+pub(super) struct DetachKeys {
+    /// As the user wrote them.
+    pub(super) text: String,
+    keys: Vec<u8>,
+    /// The beginning of the sequence, which was typed last. It is held back until the next key decides.
+    begun: Vec<u8>,
+}
+
+impl FromStr for DetachKeys {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Ok(DetachKeys {
+            text: text.into(),
+            keys: text.split(',').map(key).collect::<Result<_, _>>()?,
+            begun: Vec::new(),
+        })
+    }
+}
+
+fn key(name: &str) -> Result<u8, String> {
+    match (name.as_bytes(), name.to_ascii_uppercase().strip_prefix("CTRL-").map(str::as_bytes)) {
+        ([plain], _) => Ok(*plain),
+        (_, Some([letter @ b'@'..=b'_'])) => Ok(letter - b'@'),
+        _ => Err(format!("{name:?} is no key; write one character, or ctrl- and a letter or one of @[\\]^_")),
+    }
+}
+
+impl DetachKeys {
+    /// Returns what goes to the container, and whether the sequence is complete.
+    pub(super) fn filter(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
+        let mut passed = Vec::new();
+        for byte in typed {
+            self.begun.push(*byte);
+            while !self.keys.starts_with(&self.begun) {
+                passed.push(self.begun.remove(0));
+            }
+            if self.begun == self.keys {
+                return (passed, true);
+            }
+        }
+        (passed, false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_whole_sequence_is_kept_from_the_container() {
+        for (keys, pieces, expected, detached) in [
+            ("ctrl-p,ctrl-q", &["ls\x10\x11more"][..], "ls", true),
+            ("ctrl-p,ctrl-q", &["\x10", "\x11"], "", true),
+            ("ctrl-p,ctrl-q", &["\x10", "x\x11"], "\x10x\x11", false),
+            ("a,a,b", &["aaab"], "a", true),
+            ("Ctrl-]", &["\x1d"], "", true),
+        ] {
+            let mut keys: DetachKeys = keys.parse().unwrap();
+            let (passed, ends): (Vec<_>, Vec<_>) =
+                pieces.iter().map(|piece| keys.filter(piece.as_bytes())).unzip();
+            assert_eq!((passed.concat(), ends.contains(&true)), (expected.into(), detached), "{pieces:?}");
+        }
+        assert!(["", "ctrl-", "ctrl-1", "a,,b", "esc"].iter().all(|bad| bad.parse::<DetachKeys>().is_err()));
+    }
+}

@@ -1,0 +1,172 @@
+//! `stats`: shows what containers use. Nodes only tell counters; the rates come from two answers.
+
+use super::container::{Listing, containers};
+use crate::client::Client;
+use crate::output::text::bytes;
+use crate::output::{Out, table};
+use dray_proto::v1::{ContainerStats, StatsRequest};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// The time between two looks.
+const STATS_INTERVAL: Duration = Duration::from_secs(1);
+/// Moves the cursor to the top of the terminal, and clears what is below.
+const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
+
+const COLUMNS: [&str; 9] = [
+    "TASK",
+    "CONTAINER",
+    "NODE",
+    "CPU",
+    "MEMORY/LIMIT",
+    "NET IN/OUT",
+    "DISK READ/WRITTEN",
+    "PIDS",
+    "PRESSURE",
+];
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl stats                           all tasks, every second, until Ctrl-C
+  clusterctl stats web redis-0 --no-stream   once
+  clusterctl stats -o json                   one line every second
+
+CPU: 100% is one processor. MEMORY leaves out cached files that the kernel can drop at once. NET and
+DISK count since the container was started or moved. PRESSURE is the share of the time in which a
+process waited for a processor, for memory, and for a disk. A dash means that the node can't tell.";
+
+/// The arguments of `stats`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    /// Tasks and workloads; all running tasks if there are none
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// Print once, and exit
+    #[arg(long)]
+    no_stream: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Listing,
+}
+
+/// What is shown of one container.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct View<'a> {
+    task: &'a str,
+    container: &'a str,
+    node: &'a str,
+    cpu_percent: Option<f64>,
+    throttled_percent: Option<f64>,
+    memory_bytes: u64,
+    memory_limit_bytes: Option<u64>,
+    received_bytes: Option<u64>,
+    sent_bytes: Option<u64>,
+    read_bytes: Option<u64>,
+    written_bytes: Option<u64>,
+    pids: u64,
+    cpu_pressure_percent: Option<f64>,
+    memory_pressure_percent: Option<f64>,
+    io_pressure_percent: Option<f64>,
+}
+
+/// Runs `stats`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    let request = StatsRequest { names: args.names.clone() };
+    let look = async |channel| containers(channel).stats(request.clone()).await;
+    let mut before = client.call(look).await?;
+    loop {
+        tokio::time::sleep(STATS_INTERVAL).await;
+        let now = client.call(look).await?;
+        show(args, &views(&before.containers, &now.containers), out)?;
+        now.warnings.iter().for_each(|warning| out.warning(format_args!("tasks are missing: {warning}")));
+        if args.no_stream {
+            return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        }
+        before = now;
+    }
+}
+
+fn show(args: &Args, views: &[View<'_>], out: &mut Out) -> anyhow::Result<()> {
+    if args.output == Listing::Json {
+        return out.json_line(&BTreeMap::from([("items", views)]));
+    }
+    if !args.no_stream && out.is_live() && std::io::stdout().is_terminal() {
+        out.bytes(CLEAR_SCREEN)?;
+    }
+    Ok(out.bytes(table::plain(&COLUMNS, views.iter().map(View::row).collect()).as_bytes())?)
+}
+
+fn views<'a>(before: &'a [ContainerStats], now: &'a [ContainerStats]) -> Vec<View<'a>> {
+    let key = |stats: &'a ContainerStats| (&stats.task, &stats.container, &stats.node);
+    let before: BTreeMap<_, _> = before.iter().map(|stats| (key(stats), stats)).collect();
+    now.iter().map(|now| View::of(before.get(&key(now)).copied(), now)).collect()
+}
+
+impl<'a> View<'a> {
+    fn of(before: Option<&ContainerStats>, now: &'a ContainerStats) -> View<'a> {
+        let percent = |counter_us: fn(&ContainerStats) -> Option<u64>| {
+            let used_us = counter_us(now)?.checked_sub(counter_us(before?)?)?;
+            let permille = used_us.checked_div(now.at_ms.checked_sub(before?.at_ms)?)?;
+            Some(permille as f64 / 10.0)
+        };
+        View {
+            task: &now.task,
+            container: &now.container,
+            node: &now.node,
+            cpu_percent: percent(|stats| Some(stats.cpu_us)),
+            throttled_percent: percent(|stats| Some(stats.throttled_us)),
+            memory_bytes: now.memory_bytes,
+            memory_limit_bytes: now.memory_limit_bytes,
+            received_bytes: now.received_bytes,
+            sent_bytes: now.sent_bytes,
+            read_bytes: now.read_bytes,
+            written_bytes: now.written_bytes,
+            pids: now.pids,
+            cpu_pressure_percent: percent(|stats| stats.cpu_pressure_us),
+            memory_pressure_percent: percent(|stats| stats.memory_pressure_us),
+            io_pressure_percent: percent(|stats| stats.io_pressure_us),
+        }
+    }
+
+    fn row(&self) -> Vec<String> {
+        let sizes = |pair: [Option<u64>; 2]| pair.map(|size| size.map_or("-".into(), bytes)).join("/");
+        let pressure = [self.cpu_pressure_percent, self.memory_pressure_percent, self.io_pressure_percent];
+        vec![
+            self.task.into(),
+            self.container.into(),
+            self.node.into(),
+            self.cpu_percent.map_or("-".into(), |percent| format!("{percent:.1}%")),
+            sizes([Some(self.memory_bytes), self.memory_limit_bytes]),
+            sizes([self.received_bytes, self.sent_bytes]),
+            sizes([self.read_bytes, self.written_bytes]),
+            self.pids.to_string(),
+            pressure.map(|share| share.map_or("-".into(), |percent| format!("{percent:.0}%"))).join("/"),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_needs_two_looks_at_the_same_run_on_the_same_node() {
+        let look = |node: &str, at_ms, cpu_us| {
+            [ContainerStats { node: node.into(), at_ms, cpu_us, ..Default::default() }]
+        };
+        let before = look("a", 1_000, 500_000);
+        for (now, percent) in [
+            (look("a", 3_000, 3_500_000), Some(150.0)),
+            (look("a", 3_000, 1_000), None),
+            (look("a", 1_000, 500_000), None),
+            (look("b", 3_000, 3_500_000), None),
+        ] {
+            assert_eq!(views(&before, &now)[0].cpu_percent, percent, "{now:?}");
+        }
+    }
+}

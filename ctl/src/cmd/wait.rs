@@ -1,0 +1,156 @@
+//! `wait`: waits until tasks have ended, are ready, or are gone.
+
+use super::container::Listing;
+use super::within;
+use crate::client::Client;
+use crate::object::{self, Kind, Object, bare};
+use crate::output::Out;
+use crate::output::progress::Waiting;
+use crate::watch::{Change, Watch};
+use anyhow::{Result, bail};
+use dray_proto::v1::{Task, TaskPhase};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use tonic::Code;
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl wait import-0                         print the exit code when the container has ended
+  clusterctl wait db-0 --for ready --timeout 2m
+  clusterctl wait web-2 --for delete
+
+As `docker wait`, this prints one exit code for each task, and itself exits with 0. A move is no end.
+`clusterctl rollout status` waits for a whole workload.";
+
+/// The arguments of `wait`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    /// The tasks
+    #[arg(required = true, value_name = "TASK")]
+    tasks: Vec<String>,
+    /// What to wait for
+    #[arg(long = "for", value_enum, default_value_t)]
+    condition: Condition,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Listing,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+enum Condition {
+    /// The container has ended, even if it is started again
+    #[default]
+    Exit,
+    /// The task runs and can serve
+    Ready,
+    /// The task doesn't exist any more
+    Delete,
+}
+
+/// Runs `wait`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<ExitCode> {
+    let mut tasks = Vec::new();
+    for name in &args.tasks {
+        match object::get(client, Kind::Task, &bare(Kind::Task, name)?).await {
+            Ok(Object::Task(task)) => tasks.push(task),
+            Err(error) if args.condition != Condition::Delete || error.code() != Some(Code::NotFound) => {
+                return Err(error.into());
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+    let judge = |first: &Task, now: Option<&Task>| match args.condition {
+        Condition::Exit => Ok(exit_code(first, now)?.map(Some)),
+        Condition::Ready => Ok(is_ready(first, now)?.then_some(None)),
+        Condition::Delete => Ok(now.is_none().then_some(None)),
+    };
+    let codes = within(client, "waiting", out, async |out| until(client, &tasks, judge, out).await).await?;
+    match args.output {
+        Listing::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
+        Listing::Json => {
+            let items =
+                tasks.iter().zip(codes).map(|(task, code)| json!({ "task": task.id, "exitCode": code }));
+            out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The exit code of a container that doesn't run, or that has ended since the `first` look.
+fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
+    let Some(now) = now else { bail!("{} was removed before its node told an exit code", first.id) };
+    let has_ended = matches!(now.phase(), TaskPhase::Exited | TaskPhase::Backoff | TaskPhase::Stopped);
+    match now.last_exit {
+        Some(exit) if has_ended || now.last_exit != first.last_exit => Ok(Some(exit.code)),
+        None if has_ended => bail!("{} was stopped, and its node has told no exit code", now.id),
+        Some(_) | None => Ok(None),
+    }
+}
+
+fn is_ready(first: &Task, now: Option<&Task>) -> Result<bool> {
+    match now.filter(|now| now.phase() != TaskPhase::Exited) {
+        Some(now) => Ok(object::is_ready(now)),
+        None => bail!("{} has ended, and won't become ready", first.id),
+    }
+}
+
+/// Watches tasks until `judge` has given a result for each. `judge` gets a task as it was at first, and as it is now unless it was
+/// removed.
+pub(super) async fn until<T>(
+    client: &Client,
+    tasks: &[Task],
+    judge: impl Fn(&Task, Option<&Task>) -> Result<Option<T>>,
+    out: &mut Out,
+) -> Result<Vec<T>> {
+    let mut watch =
+        Watch::of_workloads(client, Kind::Task, tasks.iter().map(|task| task.workload.clone()).collect())
+            .await?;
+    let mut waiting = Waiting::new(out);
+    let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
+    let (mut known, mut is_synced) = (BTreeMap::new(), false);
+    while let Some(open) = results.iter().position(Option::is_none) {
+        if let Some(task) = known.get(&tasks[open].id).filter(|_| is_synced) {
+            waiting.say(out, super::run::waits(task));
+        }
+        match watch.next().await? {
+            Change::Now(Object::Task(task)) => drop(known.insert(task.id.clone(), task)),
+            Change::Now(_) => {}
+            Change::Removed(object) => drop(known.remove(&object.name())),
+            Change::Synced => is_synced = true,
+            Change::Restarted => (known, is_synced) = (BTreeMap::new(), false),
+        }
+        for (first, result) in
+            tasks.iter().zip(&mut results).filter(|(_, result)| is_synced && result.is_none())
+        {
+            *result = judge(first, known.get(&first.id))?;
+        }
+    }
+    Ok(results.into_iter().flatten().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use TaskPhase::{Exited, Running};
+
+    #[test]
+    fn only_a_new_exit_counts_while_the_container_runs() {
+        let task = |phase: TaskPhase, at_ms: Option<u64>| Task {
+            phase: phase.into(),
+            last_exit: at_ms.map(|at_ms| dray_proto::v1::Exit { code: 3, at_ms, ..Default::default() }),
+            ..Default::default()
+        };
+        let first = task(Running, Some(1));
+        for (phase, at_ms, code) in [
+            (Running, Some(1), None),
+            (Running, None, None),
+            (Running, Some(2), Some(3)),
+            (Exited, Some(1), Some(3)),
+        ] {
+            assert_eq!(exit_code(&first, Some(&task(phase, at_ms))).unwrap(), code, "{phase:?} {at_ms:?}");
+        }
+        assert!(exit_code(&first, None).is_err());
+    }
+}

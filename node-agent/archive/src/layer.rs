@@ -1,0 +1,132 @@
+//! What a container has written to its root file system: as a list of changes, and as a layer of an image.
+//!
+//! Both are read from the upper directory of the container's overlay. Nothing that is mounted in the container is in that
+//! directory: no volume, no tmpfs, and so no secret.
+
+use crate::overlay::{Difference, differences, is_whiteout};
+use crate::pack::Packer;
+use crate::walk::Found;
+use rustix::fs::{fgetxattr, flistxattr};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use tar::EntryType;
+
+/// In a layer's archive, this prefix marks a name as deleted (OCI image specification, "Whiteouts").
+const WHITEOUT_PREFIX: &str = ".wh.";
+/// In a layer's archive, a file of this name marks its directory as opaque.
+const OPAQUE_FILE: &str = ".wh..wh..opq";
+/// The kernel's limit for an extended attribute, and for the list of their names (xattr(7)).
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+/// The writable layer of a container.
+#[derive(Debug)]
+pub struct Written {
+    /// The overlay's upper directory.
+    pub upper: OwnedFd,
+    /// The unpacked layers of the image, lowest first.
+    pub layers: Vec<PathBuf>,
+    /// The absolute paths of what Dray has made for the container, such as mount points and `/etc/hosts`. They are left out.
+    pub provided: Vec<PathBuf>,
+}
+
+/// How a path differs from the image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// The image doesn't have the path.
+    Added,
+    /// The container has written to the file, or to something in the directory.
+    Changed,
+    /// Only the image has the path.
+    Deleted,
+}
+
+impl Written {
+    /// All changes, by absolute path.
+    ///
+    /// # Errors
+    /// A directory can't be read.
+    pub fn changes(&self) -> io::Result<BTreeMap<PathBuf, Change>> {
+        let mut changes = BTreeMap::new();
+        self.visit(|Difference { path, found, image, replaces }| {
+            let path = Path::new("/").join(path);
+            if let Some(image) = image.filter(|_| replaces) {
+                // The names that the container still sees are visited next, which corrects their entries.
+                changes.extend(image.names()?.iter().map(|name| (path.join(name), Change::Deleted)));
+            }
+            let change = if image.is_some() { Change::Changed } else { Change::Added };
+            changes.insert(path, if is_whiteout(found) { Change::Deleted } else { change });
+            Ok(())
+        })?;
+        self.forget_provided_parents(&mut changes);
+        Ok(changes)
+    }
+
+    /// Writes the layer as an archive, as the OCI image specification describes it.
+    ///
+    /// # Errors
+    /// A file can't be read or has a name that no image can have, or the archive can't be written.
+    pub fn pack(&self, archive: impl Write) -> io::Result<()> {
+        let mut packer = Packer::new(archive);
+        self.visit(|difference| add_to_layer(&mut packer, difference))?;
+        packer.finish()
+    }
+
+    fn visit(&self, mut visit: impl FnMut(Difference<'_>) -> io::Result<()>) -> io::Result<()> {
+        let top = Found::open(self.upper.as_fd(), Path::new("."))?;
+        differences(&top, &self.layers, &mut |difference| {
+            let absolute = Path::new("/").join(difference.path);
+            let is_provided = self.provided.iter().any(|provided| absolute.starts_with(provided));
+            if is_provided { Ok(()) } else { visit(difference) }
+        })
+    }
+
+    /// Forgets the directories that have changed only because Dray has put something into them.
+    fn forget_provided_parents(&self, changes: &mut BTreeMap<PathBuf, Change>) {
+        for parent in self.provided.iter().flat_map(|provided| provided.ancestors()) {
+            let next = changes.range(parent.to_owned()..).nth(1);
+            let has_changes = next.is_some_and(|(next, _)| next.starts_with(parent));
+            if !has_changes && changes.get(parent) != Some(&Change::Deleted) {
+                changes.remove(parent);
+            }
+        }
+    }
+}
+
+fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> io::Result<()> {
+    let Difference { path, found, image, replaces } = difference;
+    let name = path.file_name().unwrap_or_default();
+    if name.as_encoded_bytes().starts_with(WHITEOUT_PREFIX.as_bytes()) {
+        return Err(io::Error::other("no image can have a name that begins with .wh.; rename the file"));
+    }
+    if is_whiteout(found) {
+        let marker: OsString = [OsStr::new(WHITEOUT_PREFIX), name].into_iter().collect();
+        return packer.add_empty(&path.with_file_name(marker), &found.stat, EntryType::Regular);
+    }
+    let records = found.file().map(attribute_records).transpose()?.unwrap_or_default();
+    packer
+        .archive
+        .append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
+    packer.add(path, found)?;
+    if replaces && image.is_some() {
+        packer.add_empty(&path.join(OPAQUE_FILE), &found.stat, EntryType::Regular)?;
+    }
+    Ok(())
+}
+
+/// The extended attributes of a file as PAX records, without those of overlayfs and of the node's security modules.
+fn attribute_records(file: &File) -> io::Result<Vec<(String, Vec<u8>)>> {
+    let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
+    let length = flistxattr(file, &mut buffer[..])?;
+    let names = String::from_utf8_lossy(&buffer[..length]).into_owned();
+    let kept = ["user.", "security.capability", "system.posix_acl_"];
+    let mut records = Vec::new();
+    for name in names.split('\0').filter(|name| kept.iter().any(|prefix| name.starts_with(prefix))) {
+        let length = fgetxattr(file, name, &mut buffer[..])?;
+        records.push((format!("SCHILY.xattr.{name}"), buffer[..length].to_vec()));
+    }
+    Ok(records)
+}

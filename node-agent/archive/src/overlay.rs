@@ -1,0 +1,148 @@
+//! Reads the directories of an overlay as the kernel merges them (`Documentation/filesystems/overlayfs.rst`).
+//!
+//! Overlayfs marks a deleted file by a device 0:0, a *whiteout*. A directory that has replaced another one is *opaque*. A
+//! directory of the image that was renamed has a *redirect* to its old path, and its files stay in the image's layers.
+
+use crate::at;
+use crate::walk::{Content, Found, below, names};
+use rustix::fs::{CWD, FileType, fgetxattr};
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Component, Path, PathBuf};
+
+/// A path at which the container sees something else than its image has.
+pub(crate) struct Difference<'a> {
+    pub(crate) path: &'a Path,
+    /// What the container sees, or a whiteout.
+    pub(crate) found: &'a Found,
+    /// What the image has at the path.
+    pub(crate) image: Option<&'a Lower>,
+    /// Whether this is a directory that shows nothing of the image's directory. All that it shows follows as differences.
+    pub(crate) replaces: bool,
+}
+
+type Visit<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
+
+/// What the image has at one path. Layers never change, so paths are safe here.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Lower {
+    /// The file or directory in the highest layer that has it.
+    top: PathBuf,
+    /// The directories of the layers that are merged at the path, highest first. Empty for a file.
+    directories: Vec<PathBuf>,
+}
+
+/// A directory of the upper layer.
+struct Merged {
+    /// What the image has at the directory's path.
+    image: Lower,
+    /// What the container sees of the image in the directory.
+    shown: Lower,
+    /// See [`Difference::replaces`].
+    replaces: bool,
+}
+
+/// Visits all differences between an overlay and its lower layers, which are listed lowest first.
+pub(crate) fn differences(upper: &Found, layers: &[PathBuf], visit: &mut Visit<'_>) -> io::Result<()> {
+    let root = Lower { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
+    // The directories from the root down to the present one.
+    let mut above = vec![Merged { image: root.clone(), shown: root.clone(), replaces: false }];
+    below(upper, Path::new(""), &mut |path, found| {
+        above.truncate(path.components().count());
+        let (Some(parent), Some(name)) = (above.last(), path.file_name()) else { return Ok(()) };
+        let image = parent.image.find(name);
+        let difference = Difference { path, found, image: image.as_ref(), replaces: false };
+        let Content::Directory(directory) = &found.content else {
+            return if parent.replaces && is_whiteout(found) { Ok(()) } else { visit(difference) };
+        };
+        let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
+        let image = image.clone().unwrap_or_default();
+        let merged = Merged { replaces: parent.replaces || shown != image, image, shown };
+        visit(Difference { replaces: merged.replaces, ..difference })?;
+        if merged.replaces {
+            visit_moved(path, &merged, &names(directory)?, visit)?;
+        }
+        above.push(merged);
+        Ok(())
+    })
+}
+
+/// What the container sees of the image in a directory of the upper layer.
+fn shown_in(directory: &File, name: &OsStr, parent: &Lower, root: &Lower) -> Option<Lower> {
+    if is_opaque(directory) {
+        return None;
+    }
+    let old = attribute(directory, "trusted.overlay.redirect").unwrap_or_else(|| name.to_owned());
+    Path::new(&old).components().try_fold(parent.clone(), |lower, part| match part {
+        Component::RootDir => Some(root.clone()),
+        Component::Normal(name) => lower.find(name),
+        Component::Prefix(_) | Component::CurDir | Component::ParentDir => None,
+    })
+}
+
+/// Visits the files of the image that a renamed directory has taken along, except the `covered` names, which are sorted.
+fn visit_moved(
+    parent: &Path,
+    merged: &Merged,
+    covered: &[OsString],
+    visit: &mut Visit<'_>,
+) -> io::Result<()> {
+    for name in merged.shown.names()?.iter().filter(|name| covered.binary_search(name).is_err()) {
+        let Some(shown) = merged.shown.find(name) else { continue };
+        let (path, image) = (parent.join(name), merged.image.find(name));
+        let found = Found::open(CWD, &shown.top).map_err(at(&path))?;
+        let replaces = !shown.directories.is_empty();
+        visit(Difference { path: &path, found: &found, image: image.as_ref(), replaces })?;
+        visit_moved(&path, &Merged { image: image.unwrap_or_default(), shown, replaces }, &[], visit)?;
+    }
+    Ok(())
+}
+
+impl Lower {
+    /// What the image has under a name in this directory.
+    fn find(&self, name: &OsStr) -> Option<Lower> {
+        let mut directories = Vec::new();
+        for path in self.directories.iter().map(|directory| directory.join(name)) {
+            let Ok(found) = fs::symlink_metadata(&path) else { continue };
+            if !found.is_dir() && directories.is_empty() {
+                let is_whiteout = found.file_type().is_char_device() && found.rdev() == 0;
+                return (!is_whiteout).then_some(Lower { top: path, directories });
+            }
+            let is_last = !found.is_dir() || File::open(&path).is_ok_and(|directory| is_opaque(&directory));
+            directories.extend(found.is_dir().then_some(path));
+            if is_last {
+                break;
+            }
+        }
+        Some(Lower { top: directories.first()?.clone(), directories })
+    }
+
+    /// The names that the image has in this directory.
+    pub(crate) fn names(&self) -> io::Result<BTreeSet<OsString>> {
+        let mut all = BTreeSet::new();
+        for directory in &self.directories {
+            all.extend(names(&File::open(directory)?)?);
+        }
+        all.retain(|name| self.find(name).is_some());
+        Ok(all)
+    }
+}
+
+pub(crate) fn is_whiteout(found: &Found) -> bool {
+    matches!(found.content, Content::Special(FileType::CharacterDevice)) && found.stat.st_rdev == 0
+}
+
+fn is_opaque(directory: &File) -> bool {
+    attribute(directory, "trusted.overlay.opaque").is_some_and(|value| value == "y")
+}
+
+/// An extended attribute that is no longer than a path.
+fn attribute(directory: &File, name: &str) -> Option<OsString> {
+    let mut value = [0; 4096];
+    let length = fgetxattr(directory, name, &mut value[..]).ok()?;
+    Some(OsString::from_vec(value[..length].to_vec()))
+}

@@ -1,0 +1,111 @@
+//! Writes files into an archive.
+
+use crate::at;
+use crate::walk::{Content, Found, below};
+use rustix::fs::{CWD, FileType, Stat, major, minor};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use tar::{Builder, EntryType, Header};
+
+/// The name that a source has in its archive. The name is empty if only the contents of a directory are meant: `/etc/.`.
+#[must_use]
+pub fn top_name(source: &str) -> &str {
+    match source.trim_end_matches('/').rsplit('/').next() {
+        None | Some("." | "..") => "",
+        Some(name) => name,
+    }
+}
+
+/// Writes a file or a directory as an archive, under its [`top_name`]. With `follow_link`, a source that is a symbolic link
+/// stands for the link's target.
+///
+/// # Errors
+/// A file can't be read, or the archive can't be written. The error names the file.
+pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<()> {
+    let (name, source) = (Path::new(top_name(source)), Path::new(source));
+    let path = if follow_link { source.canonicalize().map_err(at(source))? } else { source.to_owned() };
+    let top = Found::open(CWD, &path).map_err(at(source))?;
+    if top.is_of_kernel() || matches!(top.content, Content::Special(_)) {
+        let refusal =
+            "devices, pipes, sockets and files of /proc and /sys can't be copied; read them with `cat`";
+        return Err(at(source)(io::Error::other(refusal)));
+    }
+    let mut packer = Packer::new(archive);
+    if !name.as_os_str().is_empty() {
+        packer.add(name, &top).map_err(at(source))?;
+    }
+    below(&top, name, &mut |path, found| packer.add(path, found))?;
+    packer.finish()
+}
+
+/// An archive that is being written.
+pub(crate) struct Packer<W: Write> {
+    pub(crate) archive: Builder<W>,
+    /// The first path of each file that has several, by device and inode.
+    linked: BTreeMap<(u64, u64), PathBuf>,
+}
+
+impl<W: Write> Packer<W> {
+    pub(crate) fn new(archive: W) -> Self {
+        Packer { archive: Builder::new(archive), linked: BTreeMap::new() }
+    }
+
+    /// Adds one file. A socket is left out, because tar has no entry for sockets.
+    pub(crate) fn add(&mut self, path: &Path, Found { stat, content }: &Found) -> io::Result<()> {
+        match content {
+            Content::Regular(file) => self.add_regular(path, stat, file),
+            Content::Link(target) => {
+                self.archive.append_link(&mut header(stat, EntryType::Symlink), path, target)
+            }
+            Content::Directory(_) => self.add_empty(path, stat, EntryType::Directory),
+            Content::Special(FileType::Fifo) => self.add_empty(path, stat, EntryType::Fifo),
+            Content::Special(FileType::CharacterDevice) => self.add_empty(path, stat, EntryType::Char),
+            Content::Special(FileType::BlockDevice) => self.add_empty(path, stat, EntryType::Block),
+            Content::Special(_socket) => Ok(()),
+        }
+    }
+
+    /// Adds an entry without content.
+    pub(crate) fn add_empty(&mut self, path: &Path, stat: &Stat, kind: EntryType) -> io::Result<()> {
+        let mut header = header(stat, kind);
+        header.set_device_major(major(stat.st_rdev))?;
+        header.set_device_minor(minor(stat.st_rdev))?;
+        self.archive.append_data(&mut header, path, io::empty())
+    }
+
+    fn add_regular(&mut self, path: &Path, stat: &Stat, file: &File) -> io::Result<()> {
+        if stat.st_nlink > 1 {
+            let first = self.linked.entry((stat.st_dev, stat.st_ino)).or_insert_with(|| path.to_owned());
+            if first != path {
+                return self.archive.append_link(&mut header(stat, EntryType::Link), path, first);
+            }
+        }
+        let mut header = header(stat, EntryType::Regular);
+        header.set_size(stat.st_size.unsigned_abs());
+        // The header has promised a size. More or fewer bytes would be read as further entries.
+        let mut content = file.take(stat.st_size.unsigned_abs());
+        self.archive.append_data(&mut header, path, &mut content)?;
+        match content.limit() {
+            0 => Ok(()),
+            _ => Err(io::Error::other("the file became shorter while it was read; try again")),
+        }
+    }
+
+    pub(crate) fn finish(self) -> io::Result<()> {
+        self.archive.into_inner()?.flush()
+    }
+}
+
+/// Owners are numbers. Looking up their names would load libraries of the container (CVE-2019-14271).
+fn header(stat: &Stat, kind: EntryType) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_mode(stat.st_mode & 0o7777);
+    header.set_uid(stat.st_uid.into());
+    header.set_gid(stat.st_gid.into());
+    header.set_mtime(stat.st_mtime.try_into().unwrap_or(0));
+    header.set_size(0);
+    header
+}

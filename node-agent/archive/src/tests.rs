@@ -1,0 +1,105 @@
+use super::*;
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use tar::EntryType::{self, Char, Directory, Link, Regular, Symlink};
+
+fn to<'a>(path: &'a Path, name: &'a str) -> Destination<'a> {
+    Destination { path, name, owners: false, set_id: false }
+}
+
+/// An archive with these kinds, paths and link targets, which nobody has checked.
+fn forged(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (kind, path, target) in entries {
+        let content: &[u8] = if *kind == Regular { b"evil" } else { b"" };
+        let mut header = tar::Header::new_gnu();
+        header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+        header.set_link_name_literal(target).unwrap();
+        header.set_entry_type(*kind);
+        header.set_mode(0o6777);
+        header.set_size(content.len() as u64);
+        header.set_cksum();
+        archive.append(&header, content).unwrap();
+    }
+    archive.into_inner().unwrap()
+}
+
+#[test]
+fn a_copy_lands_where_cp_would_put_it() {
+    for (source, destination, expected) in [
+        ("from/file", "there", Some("there/file")),
+        ("from/file", "new", Some("new")),
+        ("from/file", "old", Some("old")),
+        ("from", "there", Some("there/from/link")),
+        ("from/", "new/", Some("new/same")),
+        ("from/.", "there", Some("there/file")),
+        ("from/.", "new", Some("new/file")),
+        ("from/file", "new/", None),
+        ("from/file", "no/such", None),
+        ("from/file", "from/link", None),
+        ("from", "old", None),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        ["from", "there"].iter().for_each(|name| fs::create_dir(path(name)).unwrap());
+        fs::write(path("old"), "old").unwrap();
+        fs::write(path("from/file"), "text").unwrap();
+        fs::hard_link(path("from/file"), path("from/same")).unwrap();
+        symlink("file", path("from/link")).unwrap();
+        let mut archive = Vec::new();
+        pack(path(source).to_str().unwrap(), false, &mut archive).unwrap();
+        let unpacked = unpack(&archive[..], to(&path(destination), top_name(source)));
+        assert_eq!(unpacked.is_ok(), expected.is_some(), "{source} to {destination}: {unpacked:?}");
+        assert!(
+            expected.is_none_or(|file| fs::read(path(file)).unwrap() == b"text"),
+            "{source} to {destination}"
+        );
+    }
+}
+
+#[test]
+fn a_hostile_archive_changes_nothing_beside_what_was_asked_for() {
+    let table: [(&[_], bool); 9] = [
+        (&[(Regular, "victim", "")], false),
+        (&[(Regular, "logs/../victim", "")], false),
+        (&[(Regular, "/logs/victim", "")], false),
+        (&[(Symlink, "logs", "."), (Regular, "logs/victim", "")], false),
+        (&[(Symlink, "logs/a", "."), (Symlink, "logs/b", "a/.."), (Regular, "logs/b/victim", "")], false),
+        (&[(Symlink, "logs/a", ".."), (Directory, "logs/a", "")], false),
+        (&[(Link, "logs/a", "victim")], false),
+        (&[(Symlink, "logs/a", ".."), (Link, "logs/b", "logs/a/victim")], false),
+        (&[(Symlink, "logs/a", "../victim"), (Regular, "logs/a", "")], true),
+    ];
+    for (entries, accepted) in table {
+        let dir = tempfile::tempdir().unwrap();
+        let victim = dir.path().join("victim");
+        fs::write(&victim, "mine").unwrap();
+        let look = || {
+            (
+                fs::read(&victim).unwrap(),
+                victim.metadata().unwrap().nlink(),
+                dir.path().metadata().unwrap().mode(),
+            )
+        };
+        let before = look();
+        let unpacked = unpack(&forged(entries)[..], to(dir.path(), "logs"));
+        assert_eq!((unpacked.is_ok(), look()), (accepted, before), "{entries:?}");
+    }
+}
+
+#[test]
+fn devices_and_set_id_bits_are_left_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = forged(&[(Regular, "program", ""), (Char, "disk", "")]);
+    assert_eq!(unpack(&archive[..], to(dir.path(), "")).unwrap(), [Path::new("disk")]);
+    assert_eq!(dir.path().join("program").metadata().unwrap().mode() & 0o7777, 0o777);
+}
+
+#[test]
+fn a_copy_that_breaks_off_leaves_the_old_file() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("file"), "old").unwrap();
+    unpack(&forged(&[(Regular, "file", "")])[..514], to(dir.path(), "file")).unwrap_err();
+    assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"old");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}

@@ -1,0 +1,226 @@
+//! Makes the files of an archive, at the place that the user has named and nowhere else.
+//!
+//! The archive may be hostile (CVE-2019-1002101, CVE-2019-11249 and CVE-2019-11251 of `kubectl cp`). So:
+//!
+//! - Every entry must lie below the one name that the user has asked for, and has no `..` in its path.
+//! - Symbolic links are made, but never followed.
+//! - No file that exists is opened. A new file takes the old one's name when it is complete.
+//! - A directory that exists keeps its owner and its mode.
+
+use crate::at;
+use rustix::fs::{
+    AtFlags, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fchown, linkat, mkdirat, openat, renameat,
+    statat, symlinkat, unlinkat,
+};
+use rustix::io::Errno;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use tar::{Archive, Entry, EntryType, Header};
+
+/// Where and how an archive is unpacked.
+#[derive(Debug, Clone, Copy)]
+pub struct Destination<'a> {
+    /// As for cp(1): a directory that gets the source, or else the source's new path.
+    pub path: &'a Path,
+    /// The source's [`crate::top_name`].
+    pub name: &'a str,
+    /// Whether files get the owners that the archive names.
+    pub owners: bool,
+    /// Whether files keep their set-user-ID and set-group-ID bits.
+    pub set_id: bool,
+}
+
+/// Unpacks an archive. Returns the paths of the devices and named pipes in it, which are not made.
+///
+/// # Errors
+/// The archive is damaged or leads elsewhere, or a file can't be made. Files that were complete by then stay.
+pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf>> {
+    let mut tree = Tree::open(to).map_err(at(to.path))?;
+    let mut archive = Archive::new(archive);
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let path = entry.path()?.into_owned();
+        tree.add(&path, &mut entry).map_err(at(&path))?;
+    }
+    // The sender may have an error to tell after the last entry.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    tree.finish()
+}
+
+/// The files that are being made.
+struct Tree<'a> {
+    to: Destination<'a>,
+    /// The directory in which everything is made.
+    root: File,
+    /// The source's name in `root`. Empty if `root` itself gets the source's contents.
+    top: PathBuf,
+    /// Whether the destination ends with a slash and doesn't exist. Then the source must be a directory.
+    wants_directory: bool,
+    /// The name of each file until it is complete.
+    temporary: String,
+    /// New directories get their modes last, because a mode may forbid writing.
+    directories: Vec<(PathBuf, Header)>,
+    left_out: Vec<PathBuf>,
+}
+
+impl<'a> Tree<'a> {
+    fn open(to: Destination<'a>) -> io::Result<Tree<'a>> {
+        // An earlier copy from the container may have made this link.
+        if to.path.is_symlink() {
+            return Err(io::Error::other("the destination is a symbolic link; name its target instead"));
+        }
+        if to.name.is_empty() && !to.path.is_dir() {
+            fs::create_dir(to.path)?;
+        }
+        let (root, top) = match (to.path.parent(), to.path.file_name()) {
+            (Some(parent), Some(name)) if !to.path.is_dir() => (parent, name),
+            _ => (to.path, OsStr::new(to.name)),
+        };
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        Ok(Tree {
+            to,
+            root: rustix::fs::open(Path::new(".").join(root), flags, Mode::empty())?.into(),
+            top: top.into(),
+            wants_directory: root != to.path && to.path.as_os_str().as_encoded_bytes().ends_with(b"/"),
+            temporary: format!(".dray-cp-{:016x}", RandomState::new().hash_one(())),
+            directories: Vec::new(),
+            left_out: Vec::new(),
+        })
+    }
+
+    fn add(&mut self, named: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let path = self.placed(named)?;
+        match entry.header().entry_type() {
+            EntryType::Directory => self.add_directory(path, entry.header())?,
+            EntryType::Regular | EntryType::GNUSparse | EntryType::Symlink | EntryType::Link => {
+                self.replace(&path, entry)?;
+            }
+            EntryType::XGlobalHeader => {}
+            _special => self.left_out.push(named.to_owned()),
+        }
+        Ok(())
+    }
+
+    /// Turns a path of the archive into a path below the root.
+    fn placed(&self, named: &Path) -> io::Result<PathBuf> {
+        let plain: PathBuf = named.components().filter(|part| *part != Component::CurDir).collect();
+        let is_plain = plain.components().all(|part| matches!(part, Component::Normal(_)));
+        let rest = plain.strip_prefix(self.to.name).ok().filter(|_| is_plain);
+        let rest =
+            rest.ok_or_else(|| io::Error::other("the archive names a path outside of what is copied"))?;
+        Ok(self.top.iter().chain(rest).collect())
+    }
+
+    /// Opens the directory that holds a path, and returns the path's last name. Missing directories are made.
+    fn parent(&self, path: &Path) -> io::Result<(File, OsString)> {
+        let mut names = path.iter();
+        let last = names.next_back().ok_or(Errno::ISDIR)?;
+        let mut directory = self.root.try_clone()?;
+        for name in names {
+            directory = ensure_directory(&directory, name, 0o755)?.0;
+        }
+        Ok((directory, last.to_owned()))
+    }
+
+    fn add_directory(&mut self, path: PathBuf, header: &Header) -> io::Result<()> {
+        if path.as_os_str().is_empty() {
+            return Ok(());
+        }
+        let (parent, name) = self.parent(&path)?;
+        let (_, is_new) = ensure_directory(&parent, &name, 0o700)?;
+        if is_new {
+            self.directories.push((path, header.clone()));
+        }
+        Ok(())
+    }
+
+    /// Makes a file or a link under the temporary name, and then gives it its path.
+    fn replace(&self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        if self.wants_directory && path == self.top {
+            return Err(io::Error::other(format!("there is no directory {}", self.to.path.display())));
+        }
+        let (parent, name) = self.parent(path)?;
+        let old =
+            statat(&parent, &name, AtFlags::SYMLINK_NOFOLLOW).map(|old| FileType::from_raw_mode(old.st_mode));
+        if old.is_ok_and(|old| !matches!(old, FileType::RegularFile | FileType::Symlink)) {
+            return Err(io::Error::other("a directory or a device is in the way of this file"));
+        }
+        let made =
+            self.make(&parent, entry).and_then(|()| Ok(renameat(&parent, &self.temporary, &parent, &name)?));
+        // Usually the name is gone by now.
+        let _ = unlinkat(&parent, &self.temporary, AtFlags::empty());
+        made
+    }
+
+    fn make(&self, parent: &File, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let target = entry.link_name()?.unwrap_or_default().into_owned();
+        match entry.header().entry_type() {
+            EntryType::Symlink => {
+                symlinkat(&target, parent, &self.temporary)?;
+                let (user, group) = self.owner(entry.header())?;
+                Ok(chownat(parent, &self.temporary, user, group, AtFlags::SYMLINK_NOFOLLOW)?)
+            }
+            EntryType::Link => {
+                let (directory, name) = self.parent(&self.placed(&target)?)?;
+                Ok(linkat(directory, name, parent, &self.temporary, AtFlags::empty())?)
+            }
+            _regular => {
+                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                let mut file = File::from(openat(parent, &self.temporary, flags, Mode::RUSR | Mode::WUSR)?);
+                if io::copy(entry, &mut file)? != entry.size() {
+                    return Err(io::Error::other("the archive ends within this file"));
+                }
+                self.set_metadata(&file, entry.header())
+            }
+        }
+    }
+
+    fn owner(&self, header: &Header) -> io::Result<(Option<Uid>, Option<Gid>)> {
+        if !self.to.owners {
+            return Ok((None, None));
+        }
+        let id = |id: u64| u32::try_from(id).ok().filter(|id| *id != u32::MAX).ok_or(Errno::INVAL);
+        Ok((Some(Uid::from_raw(id(header.uid()?)?)), Some(Gid::from_raw(id(header.gid()?)?))))
+    }
+
+    /// Sets the owner first, because that clears set-user-ID bits.
+    fn set_metadata(&self, file: &File, header: &Header) -> io::Result<()> {
+        let (user, group) = self.owner(header)?;
+        fchown(file, user, group).map_err(|errno| io::Error::other(format!("set the owner: {errno}")))?;
+        let allowed = if self.to.set_id { 0o7777 } else { 0o1777 };
+        fchmod(file, Mode::from_raw_mode(header.mode()? & allowed))?;
+        let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(header.mtime()?));
+        modified.map_or(Ok(()), |modified| file.set_modified(modified))
+    }
+
+    fn finish(self) -> io::Result<Vec<PathBuf>> {
+        for (path, header) in self.directories.iter().rev() {
+            let directory = self.parent(path).and_then(|(parent, name)| open_directory(&parent, &name));
+            directory.and_then(|directory| self.set_metadata(&directory, header)).map_err(at(path))?;
+        }
+        Ok(self.left_out)
+    }
+}
+
+/// Opens a directory, and makes it first if it is missing. Also returns whether the directory is new.
+fn ensure_directory(parent: &File, name: &OsStr, mode: u32) -> io::Result<(File, bool)> {
+    match mkdirat(parent, name, Mode::from_raw_mode(mode)) {
+        made @ (Ok(()) | Err(Errno::EXIST)) => Ok((open_directory(parent, name)?, made.is_ok())),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+fn open_directory(parent: &File, name: &OsStr) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    match openat(parent, name, flags, Mode::empty()) {
+        Err(Errno::NOTDIR | Errno::LOOP) => Err(io::Error::other(format!(
+            "a file or a symbolic link is in the way of the directory {}",
+            name.display()
+        ))),
+        opened => Ok(opened?.into()),
+    }
+}

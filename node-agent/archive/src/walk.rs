@@ -1,0 +1,108 @@
+//! Visits everything in a directory tree that somebody else may change meanwhile.
+
+use crate::at;
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, fstatfs, openat, readlinkat, statat};
+use rustix::io::Errno;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+/// How deep directories may be nested. Each level takes a descriptor and some of the stack.
+const DEPTH_MAX: usize = 256;
+
+/// One file of any kind.
+pub(crate) struct Found {
+    pub(crate) stat: Stat,
+    pub(crate) content: Content,
+}
+
+/// What can be read of a file.
+pub(crate) enum Content {
+    Directory(File),
+    Regular(File),
+    Link(PathBuf),
+    /// A device, a named pipe or a socket. These are never opened.
+    Special(FileType),
+}
+
+impl Found {
+    /// Opens a name in a directory. If the name is a symbolic link, the result is the link.
+    pub(crate) fn open(parent: BorrowedFd<'_>, name: &Path) -> Result<Found, Errno> {
+        let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let content = match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Directory | FileType::RegularFile => return Found::open_content(parent, name),
+            FileType::Symlink => {
+                Content::Link(OsString::from_vec(readlinkat(parent, name, [])?.into_bytes()).into())
+            }
+            other => Content::Special(other),
+        };
+        Ok(Found { stat, content })
+    }
+
+    /// The name may mean another file by now, so only the opened file is asked what it is.
+    fn open_content(parent: BorrowedFd<'_>, name: &Path) -> Result<Found, Errno> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let file = File::from(openat(parent, name, flags, Mode::empty())?);
+        let stat = fstat(&file)?;
+        let content = match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Directory => Content::Directory(file),
+            FileType::RegularFile => Content::Regular(file),
+            other => Content::Special(other),
+        };
+        Ok(Found { stat, content })
+    }
+
+    /// The open file or directory.
+    pub(crate) fn file(&self) -> Option<&File> {
+        match &self.content {
+            Content::Directory(file) | Content::Regular(file) => Some(file),
+            Content::Link(_) | Content::Special(_) => None,
+        }
+    }
+
+    /// Whether the file is in `/proc` or `/sys`. Files there don't tell their true size, which tar needs in advance.
+    pub(crate) fn is_of_kernel(&self) -> bool {
+        let system = self.file().and_then(|file| fstatfs(file).ok());
+        system.is_some_and(|system| matches!(system.f_type, 0x9fa0 | 0x6265_6572))
+    }
+}
+
+/// Visits everything below `top`, whose path is `path`: a directory before its contents, and names in their order.
+pub(crate) fn below(
+    top: &Found,
+    path: &Path,
+    visit: &mut dyn FnMut(&Path, &Found) -> io::Result<()>,
+) -> io::Result<()> {
+    let Content::Directory(directory) = &top.content else { return Ok(()) };
+    if top.is_of_kernel() {
+        return Ok(());
+    }
+    if path.components().count() > DEPTH_MAX {
+        return Err(at(path)(io::Error::other(format!("more than {DEPTH_MAX} directories are nested"))));
+    }
+    for name in names(directory).map_err(at(path))? {
+        let path = path.join(&name);
+        let found = match Found::open(directory.as_fd(), name.as_ref()) {
+            // The file was removed after the directory was read.
+            Err(Errno::NOENT) => continue,
+            found => found.map_err(at(&path))?,
+        };
+        visit(&path, &found).map_err(at(&path))?;
+        below(&found, &path, visit)?;
+    }
+    Ok(())
+}
+
+/// The names in a directory, sorted.
+pub(crate) fn names(directory: &File) -> io::Result<Vec<OsString>> {
+    let mut names = Vec::new();
+    for entry in Dir::read_from(directory)? {
+        names.push(OsString::from_vec(entry?.file_name().to_bytes().to_vec()));
+    }
+    names.retain(|name| name != "." && name != "..");
+    names.sort();
+    Ok(names)
+}

@@ -1,0 +1,66 @@
+//! Makes an image of another image and one more layer.
+
+use std::io::Read;
+
+use flate2::read::GzEncoder;
+use serde_json::{Value, json};
+
+use super::{ImportError, ImportOptions, Imported, Staging, check_image, docker, stage_json};
+use crate::digest::Digest;
+use crate::image::Image;
+use crate::reference::Reference;
+use crate::store::ImageStore;
+use crate::stream::Hashing;
+
+/// The name of a committed image, and what its history says of the new layer.
+#[derive(Clone, Debug)]
+pub struct Commit {
+    /// The new image's name.
+    pub reference: Reference,
+    /// When the layer was made, as in RFC 3339.
+    pub created: String,
+    /// The command that made the layer.
+    pub created_by: String,
+    /// What the user says about the layer.
+    pub comment: String,
+}
+
+impl ImageStore {
+    /// Makes an image of `base` and a layer, which is an uncompressed tar. The new image runs as `base` does: it has the same
+    /// command, variables and user.
+    pub fn commit(&self, base: &Image, layer: impl Read, commit: &Commit) -> Result<Imported, ImportError> {
+        let mut staging =
+            Staging::begin(self, ImportOptions::default().max_bytes).map_err(ImportError::Begin)?;
+        let mut plain = Hashing::new(layer);
+        let layer = staging
+            .add(GzEncoder::new(&mut plain, flate2::Compression::fast()))
+            .map_err(ImportError::Archive)?;
+        let old = staging.open(&base.config_blob.digest).map_err(ImportError::Begin)?;
+        let mut configuration = serde_json::from_reader(std::io::BufReader::new(old))
+            .map_err(|cause| ImportError::Document { path: base.config_blob.digest.to_string(), cause })?;
+        add_layer(&mut configuration, &plain.finish().0, commit);
+        let digest = stage_json("the image's configuration", &configuration, &mut staging)?;
+        let config = staging.find(&digest).map_err(ImportError::Begin)?;
+        let config = config.ok_or_else(|| ImportError::Missing { path: digest.to_string() })?;
+        let layers: Vec<_> = base.layers.iter().map(|old| old.blob.clone()).chain([layer]).collect();
+        let manifest = docker::write_manifest(&config, &layers, &mut staging)?;
+        let imported = check_image(&manifest, commit.reference.clone(), &base.architecture, &staging)?;
+        self.publish(&mut staging, std::slice::from_ref(&imported))?;
+        Ok(imported)
+    }
+}
+
+/// Works on plain JSON, so that fields outside of the OCI's specification stay, such as Docker's `Healthcheck`.
+fn add_layer(configuration: &mut Value, diff_id: &Digest, commit: &Commit) {
+    let Some(Value::Array(layers)) = configuration.pointer_mut("/rootfs/diff_ids") else { return };
+    // A history must have an entry for each layer.
+    let blank = vec![json!({}); layers.len()];
+    layers.push(json!(diff_id));
+    let mut history =
+        configuration["history"].as_array().filter(|old| !old.is_empty()).cloned().unwrap_or(blank);
+    history.push(
+        json!({ "created": commit.created, "created_by": commit.created_by, "comment": commit.comment }),
+    );
+    configuration["history"] = history.into();
+    configuration["created"] = json!(commit.created);
+}

@@ -1,0 +1,29 @@
+//! Terminals for a container's first process, and for commands that are run in a container.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, major, minor, openat};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
+use rustix::termios::{Winsize, tcsetwinsize};
+
+use crate::exec::TerminalSize;
+
+/// A terminal of the container's own devpts, so that its name means something inside: master and slave.
+pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let master = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
+    // The container's root may have put something else there.
+    let stat = fstat(&master)?;
+    let is_ptmx = FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice
+        && (major(stat.st_rdev), minor(stat.st_rdev)) == (5, 2);
+    if !is_ptmx {
+        return Err(io::Error::other("/dev/pts/ptmx is no terminal multiplexer"));
+    }
+    rustix::io::ioctl_fionbio(&master, false)?;
+    unlockpt(&master)?;
+    let slave = ioctl_tiocgptpeer(&master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+    let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
+    tcsetwinsize(&master, size)?;
+    Ok((master, slave))
+}

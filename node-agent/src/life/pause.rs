@@ -1,0 +1,90 @@
+//! Freezes a container because a user has paused its task, and thaws it again.
+//!
+//! The shim keeps the container frozen whatever becomes of the lease or of this agent. It does the same for a move. A file beside
+//! the shim, the *mark*, tells a restarted agent which of both it finds. The mark is made before the freeze, and removed after the
+//! thaw. Of several containers, the main one is frozen first and thawed last.
+
+use crate::instance::{active, live, runtime_id};
+use crate::machine::Machine;
+use crate::probe;
+use crate::send::resume;
+use agent_core::Event;
+use anyhow::{Context as _, Result};
+use dray_model::ids::InstanceId;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// How long the agent waits before it tries again to freeze or to thaw a container.
+const PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Freezes a container, and tells what came of it.
+pub(crate) async fn pause(machine: &Machine, id: &InstanceId) -> Event {
+    change(machine, id, ensure_paused).await
+}
+
+/// Thaws a paused container, and tells what came of it.
+pub(crate) async fn unpause(machine: &Machine, id: &InstanceId) -> Event {
+    change(machine, id, ensure_unpaused).await
+}
+
+/// Whether a container that an earlier agent has left is paused. `is_held` is whether its shim keeps it frozen.
+pub(crate) fn recall_pause(machine: &Machine, id: &InstanceId, is_held: bool) -> bool {
+    if !is_held {
+        // There is a mark only if the earlier agent ended between the two steps.
+        let _ = std::fs::remove_file(mark(machine, id));
+    }
+    // The earlier agent may have frozen only some of the task's containers.
+    if mark(machine, id).exists()
+        && let Err(error) = freeze_all(machine, id)
+    {
+        tracing::warn!(instance = %id, "pause the task's other containers: {error:#}");
+    }
+    mark(machine, id).exists()
+}
+
+async fn change(
+    machine: &Machine,
+    id: &InstanceId,
+    ensure: fn(&Machine, &InstanceId) -> Result<()>,
+) -> Event {
+    let own = id.clone();
+    let failure =
+        machine.blocking(move |machine| ensure(machine, &own)).await.err().map(|error| format!("{error:#}"));
+    if let Some(failure) = &failure {
+        tracing::warn!(instance = %id, "{failure}");
+        tokio::time::sleep(PAUSE_RETRY_INTERVAL).await;
+    }
+    Event::PauseChanged { paused: mark(machine, id).exists(), failure }
+}
+
+fn ensure_paused(machine: &Machine, id: &InstanceId) -> Result<()> {
+    std::fs::write(mark(machine, id), "").context("mark the container as paused")?;
+    let frozen = freeze_all(machine, id);
+    if frozen.is_err() {
+        // Some of the processes may be frozen.
+        ensure_unpaused(machine, id)?;
+    }
+    frozen.context("pause the container")
+}
+
+fn freeze_all(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in active(machine, id)? {
+        live(machine, &member)?.0.pause()?;
+    }
+    Ok(())
+}
+
+/// Thaws a container if a user has paused it.
+pub(super) fn ensure_unpaused(machine: &Machine, id: &InstanceId) -> Result<()> {
+    let mark = mark(machine, id);
+    let Ok(since) = mark.metadata().and_then(|mark| mark.modified()) else { return Ok(()) };
+    resume(machine, id).context("unpause the container")?;
+    for member in active(machine, id)? {
+        probe::extend_start(machine, &member, since.elapsed().unwrap_or_default());
+    }
+    std::fs::remove_file(&mark).with_context(|| format!("remove {}", mark.display()))
+}
+
+fn mark(machine: &Machine, id: &InstanceId) -> PathBuf {
+    machine.runtime.instance_run_dir(&runtime_id(id)).join("paused")
+}

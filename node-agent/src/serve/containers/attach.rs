@@ -1,0 +1,119 @@
+//! Connects a caller to the input and output of a container's first process. When the caller hangs up, the container runs on.
+
+use crate::serve::chosen::Chosen;
+use crate::serve::exec::resize;
+use crate::serve::{Agent, Answers, failed};
+use anyhow::Context as _;
+use container_runtime::Heard;
+use dray_proto::v1::attach_request::Message;
+use dray_proto::v1::attach_response::Message as Said;
+use dray_proto::v1::{AttachRequest, AttachResponse, Attached};
+use std::io;
+use std::os::fd::OwnedFd;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+type Answer = mpsc::Sender<Result<AttachResponse, Status>>;
+
+/// Attaches to the container that the first message names.
+pub(super) async fn attach(
+    agent: &Agent,
+    mut requests: Streaming<AttachRequest>,
+) -> Result<Answers<AttachResponse>, Status> {
+    let Some(Message::Start(wanted)) = requests.message().await?.and_then(|request| request.message) else {
+        return Err(Status::invalid_argument("the first message must name the container"));
+    };
+    let chosen = Chosen::find(agent, &wanted)?;
+    let container = chosen.running(agent).await?;
+    let what =
+        "attach to the container (if an earlier version of Dray has started it, move or restart it first)";
+    let ends = agent
+        .machine
+        .blocking(move |_| container.attach().context(what))
+        .await
+        .map_err(|error| failed(&error))?;
+    let (output, input) = (watched(ends.output)?, ends.input.map(watched).transpose()?);
+    let attached = Attached { stdin: chosen.spec.stdin, tty: chosen.spec.tty };
+    let (answer, answers) = mpsc::channel(16);
+    let mut assignment = agent.node.watch_assignment();
+    tokio::spawn(async move {
+        say(&answer, Said::Attached(attached)).await;
+        let feeding = input.map(|input| tokio::spawn(feed(requests, input, attached)));
+        let code = tokio::select! {
+            // Each arm ends the attachment, so nothing is needed of the others.
+            code = pump(&output, &answer) => code,
+            _ = assignment.wait_for(|now| chosen.has_left(now)) => None,
+            () = answer.closed() => None,
+        };
+        feeding.inspect(|feeding| feeding.abort());
+        // The source of a move kills its container. That isn't the end of the task's program.
+        let has_left = chosen.has_left(&assignment.borrow());
+        match code {
+            _ if has_left => drop(answer.send(Err(Status::aborted("the task has left this node"))).await),
+            Some(code) => say(&answer, Said::ExitCode(code)).await,
+            None => drop(answer.send(Err(chosen.refusal("isn't running any more"))).await),
+        }
+    });
+    Ok(ReceiverStream::new(answers))
+}
+
+#[expect(deprecated, reason = "an OwnedFd keeps its descriptor; what replaces this is unsafe")]
+fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    AsyncFd::new(fd)
+}
+
+async fn say(answer: &Answer, said: Said) {
+    // A caller that is gone needs no answer.
+    let _ = answer.send(Ok(AttachResponse { message: Some(said) })).await;
+}
+
+/// Passes output on until the container ends. Returns its exit code, or `None` if the shim is gone.
+async fn pump(output: &AsyncFd<OwnedFd>, answer: &Answer) -> Option<i32> {
+    let mut packet = vec![0; Heard::BYTES_MAX];
+    loop {
+        let read = output.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut packet[..])?));
+        let length = read.await.ok()?;
+        let said = match Heard::parse(&packet[..length])? {
+            Heard::Stdout(bytes) => Said::Stdout(bytes.to_vec().into()),
+            Heard::Stderr(bytes) => Said::Stderr(bytes.to_vec().into()),
+            Heard::Gap => Said::Gap(true),
+            Heard::Exited(code) => return Some(code),
+        };
+        say(answer, said).await;
+    }
+}
+
+/// Passes the caller's input on, until the input ends or the container's terminal is closed.
+async fn feed(
+    mut requests: Streaming<AttachRequest>,
+    input: AsyncFd<OwnedFd>,
+    attached: Attached,
+) -> io::Result<()> {
+    while let Ok(Some(request)) = requests.message().await {
+        match request.message {
+            Some(Message::Stdin(bytes)) if attached.stdin => write_all(&input, &bytes).await?,
+            Some(Message::Resize(size)) if attached.tty => {
+                resize(Some(input.get_ref()), size.rows, size.columns)
+            }
+            Some(Message::Start(_) | Message::Stdin(_) | Message::Resize(_)) | None => {}
+        }
+    }
+    Ok(())
+}
+
+async fn write_all(input: &AsyncFd<OwnedFd>, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let mut ready = input.writable().await?;
+        // A full terminal that the container has closed is "writable" for ever.
+        if ready.ready().is_write_closed() {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        if let Ok(written) = ready.try_io(|fd| Ok(rustix::io::write(fd, bytes)?)) {
+            bytes = &bytes[written?..];
+        }
+    }
+    Ok(())
+}

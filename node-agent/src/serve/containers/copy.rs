@@ -1,0 +1,113 @@
+//! Passes archives between a caller and the runtime's copy helper. The agent itself opens no file of the container.
+//!
+//! A move doesn't freeze the helper, so it could miss what the helper writes. Therefore a copy fails as soon as its task begins
+//! to move.
+
+use crate::serve::chosen::Chosen;
+use crate::serve::{Agent, Answers};
+use container_runtime::CopyRequest;
+use dray_model::MigrationPhase;
+use dray_model::assignment::Assignment;
+use dray_proto::v1::copy_in_request::Message;
+use dray_proto::v1::copy_response::Message as Said;
+use dray_proto::v1::{ContainerRef, CopyDone, CopyInRequest, CopyInStart, CopyOutRequest, CopyResponse};
+use tokio::io::AsyncWriteExt;
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::ReaderStream;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, Streaming};
+
+/// How many bytes go into one message. A pipe holds no more.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// What is said of a task that moves during a copy.
+const MOVES: &str = "is being moved or removed; copy again when it runs on its new node";
+
+type Answer = mpsc::Sender<Result<CopyResponse, Status>>;
+type Upload = Streaming<CopyInRequest>;
+
+pub(super) async fn copy_out(
+    agent: &Agent,
+    request: CopyOutRequest,
+) -> Result<Answers<CopyResponse>, Status> {
+    let CopyOutRequest { container, path, follow_link } = request;
+    begin(agent, &container.unwrap_or_default(), CopyRequest::Out { path, follow_link }, None).await
+}
+
+pub(super) async fn copy_in(agent: &Agent, mut upload: Upload) -> Result<Answers<CopyResponse>, Status> {
+    let first = upload.message().await?.and_then(|request| request.message);
+    let Some(Message::Start(CopyInStart { container, path, name, owners })) = first else {
+        return Err(Status::invalid_argument("the first message must name the destination"));
+    };
+    let request = CopyRequest::In { path: path.into(), name, owners };
+    begin(agent, &container.unwrap_or_default(), request, Some(upload)).await
+}
+
+async fn begin(
+    agent: &Agent,
+    wanted: &ContainerRef,
+    request: CopyRequest,
+    upload: Option<Upload>,
+) -> Result<Answers<CopyResponse>, Status> {
+    let chosen = Chosen::find(agent, wanted)?;
+    let state = chosen.started(agent).await?;
+    if moves(&chosen, &agent.node.assignment()) {
+        return Err(chosen.refusal(MOVES));
+    }
+    let helper = Command::from(agent.machine.runtime.copy_command(&state, request)?).spawn()?;
+    let (answer, answers) = mpsc::channel(8);
+    let mut assignment = agent.node.watch_assignment();
+    tokio::spawn(async move {
+        let done = tokio::select! {
+            // Dropping `attend` closes the helper's pipes. The helper then removes its unfinished file, and ends.
+            biased;
+            _ = assignment.wait_for(|now| moves(&chosen, now)) => Err(chosen.refusal(MOVES)),
+            () = answer.closed() => return,
+            done = attend(helper, upload, &answer) => done,
+        };
+        // A caller that is gone needs no answer.
+        let _ = answer.send(done.map(|done| CopyResponse { message: Some(Said::Done(done)) })).await;
+    });
+    Ok(ReceiverStream::new(answers))
+}
+
+fn moves(chosen: &Chosen, assignment: &Assignment) -> bool {
+    let mut undecided =
+        assignment.migrations.values().filter(|migration| migration.phase < MigrationPhase::Committed);
+    chosen.has_left(assignment) || undecided.any(|migration| migration.task.task == chosen.task.task)
+}
+
+/// Serves the helper's pipes until the helper ends.
+async fn attend(mut helper: Child, upload: Option<Upload>, answer: &Answer) -> Result<CopyDone, Status> {
+    let feeding = upload.zip(helper.stdin.take()).map(|(upload, stdin)| tokio::spawn(feed(upload, stdin)));
+    let _feeding = feeding.map(AbortOnDropHandle::new);
+    let stdout = helper.stdout.take().ok_or_else(|| Status::internal("the copy helper has no output"))?;
+    let ((), ended) = tokio::try_join!(pump(stdout, answer), helper.wait_with_output())?;
+    let said = String::from_utf8_lossy(&ended.stderr);
+    match said.trim() {
+        warnings if ended.status.success() => {
+            Ok(CopyDone { warnings: warnings.lines().map(Into::into).collect() })
+        }
+        "" => Err(Status::internal(format!("the copy helper ended with {}", ended.status))),
+        reason => Err(Status::failed_precondition(reason)),
+    }
+}
+
+async fn feed(mut upload: Upload, mut stdin: ChildStdin) -> std::io::Result<()> {
+    while let Ok(Some(CopyInRequest { message: Some(Message::Chunk(bytes)) })) = upload.message().await {
+        stdin.write_all(&bytes).await?;
+    }
+    Ok(())
+}
+
+async fn pump(stdout: ChildStdout, answer: &Answer) -> std::io::Result<()> {
+    let mut chunks = ReaderStream::with_capacity(stdout, CHUNK_BYTES);
+    while let Some(chunk) = chunks.try_next().await? {
+        let sent = answer.send(Ok(CopyResponse { message: Some(Said::Chunk(chunk)) })).await;
+        sent.map_err(|_| std::io::ErrorKind::BrokenPipe)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,68 @@
+//! The service `Containers`: attaching, copying files, and looking into containers. Only schedulers may call it.
+
+mod attach;
+mod copy;
+mod usage;
+mod written;
+
+use super::{Agent, Answers, scheduler};
+use dray_proto::v1::containers_server::Containers;
+use dray_proto::v1::{
+    AttachRequest, AttachResponse, CommitRequest, ContainerRef, CopyInRequest, CopyOutRequest, CopyResponse,
+    FileChange, Image, StatsRequest, StatsResponse, TopResponse,
+};
+use futures::stream::{self, BoxStream, StreamExt};
+use tonic::{Request, Response, Status, Streaming};
+
+#[tonic::async_trait]
+impl Containers for Agent {
+    type AttachStream = Answers<AttachResponse>;
+    type CopyOutStream = Answers<CopyResponse>;
+    type CopyInStream = Answers<CopyResponse>;
+    type DiffStream = BoxStream<'static, Result<FileChange, Status>>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<AttachRequest>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        scheduler(&request)?;
+        attach::attach(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn copy_out(
+        &self,
+        request: Request<CopyOutRequest>,
+    ) -> Result<Response<Self::CopyOutStream>, Status> {
+        scheduler(&request)?;
+        copy::copy_out(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn copy_in(
+        &self,
+        request: Request<Streaming<CopyInRequest>>,
+    ) -> Result<Response<Self::CopyInStream>, Status> {
+        scheduler(&request)?;
+        copy::copy_in(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn top(&self, request: Request<ContainerRef>) -> Result<Response<TopResponse>, Status> {
+        scheduler(&request)?;
+        usage::top(self, request.get_ref()).await.map(Response::new)
+    }
+
+    async fn stats(&self, request: Request<StatsRequest>) -> Result<Response<StatsResponse>, Status> {
+        scheduler(&request)?;
+        usage::stats(self, &request.get_ref().names).await.map(Response::new)
+    }
+
+    async fn diff(&self, request: Request<ContainerRef>) -> Result<Response<Self::DiffStream>, Status> {
+        scheduler(&request)?;
+        let changes = written::diff(self, request.get_ref()).await?;
+        Ok(Response::new(stream::iter(changes).map(Ok).boxed()))
+    }
+
+    async fn commit(&self, request: Request<CommitRequest>) -> Result<Response<Image>, Status> {
+        scheduler(&request)?;
+        written::commit(self, request.into_inner()).await.map(Response::new)
+    }
+}

@@ -1,0 +1,69 @@
+//! Tells which processes a container has, and what containers use.
+
+use crate::machine::Machine;
+use crate::serve::chosen::Chosen;
+use crate::serve::{Agent, failed};
+use anyhow::Result;
+use container_runtime::{ProcessFacts, boot_ms};
+use dray_proto::v1::{ContainerProcess, ContainerRef, ContainerStats, StatsResponse, TopResponse};
+use tonic::Status;
+
+pub(super) async fn top(agent: &Agent, wanted: &ContainerRef) -> Result<TopResponse, Status> {
+    let chosen = Chosen::find(agent, wanted)?;
+    chosen.running(agent).await?;
+    let listed = agent.machine.blocking(move |machine| {
+        let all = machine.cgroups.instance(&chosen.name).processes()?;
+        Ok(all.into_iter().map(process).collect())
+    });
+    Ok(TopResponse { processes: listed.await.map_err(|error| failed(&error))? })
+}
+
+fn process(facts: ProcessFacts) -> ContainerProcess {
+    let ProcessFacts { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command } = facts;
+    ContainerProcess { pid, parent, uid, state: state.into(), threads, cpu_ms, resident_bytes, command }
+}
+
+/// Reads the counters of all running containers of some tasks. A task that isn't on this node is left out.
+pub(super) async fn stats(agent: &Agent, tasks: &[String]) -> Result<StatsResponse, Status> {
+    let assignment = agent.node.assignment();
+    let mut all = Vec::new();
+    for task in tasks.iter().filter_map(|task| assignment.tasks.get(&task.parse().ok()?)) {
+        for container in &task.template.containers {
+            let wanted = ContainerRef { task: task.task.to_string(), container: container.name.clone() };
+            all.extend(Chosen::find(agent, &wanted));
+        }
+    }
+    let read = agent.machine.blocking(move |machine| {
+        all.iter().filter_map(|chosen| counters(machine, chosen).transpose()).collect()
+    });
+    Ok(StatsResponse { containers: read.await.map_err(|error| failed(&error))?, warnings: Vec::new() })
+}
+
+/// `None` if the container has no process.
+fn counters(machine: &Machine, chosen: &Chosen) -> Result<Option<ContainerStats>> {
+    let cgroup = machine.cgroups.instance(&chosen.name);
+    if cgroup.pids()?.is_empty() {
+        return Ok(None);
+    }
+    let (usage, at_ms) = (cgroup.usage()?, boot_ms());
+    let io = usage.io.or_else(|| cgroup.io_of_processes());
+    let (received_bytes, sent_bytes) = cgroup.network_bytes().unzip();
+    Ok(Some(ContainerStats {
+        task: chosen.task.task.to_string(),
+        container: chosen.spec.name.clone(),
+        node: machine.config.name.to_string(),
+        at_ms,
+        cpu_us: usage.cpu_us,
+        throttled_us: usage.throttled_us,
+        memory_bytes: usage.working_set_bytes,
+        memory_limit_bytes: chosen.spec.resources.limits.memory.map(|limit| limit.0),
+        pids: usage.pids,
+        read_bytes: io.map(|io| io.read_bytes),
+        written_bytes: io.map(|io| io.written_bytes),
+        received_bytes,
+        sent_bytes,
+        cpu_pressure_us: usage.pressure.map(|pressure| pressure.cpu_us),
+        memory_pressure_us: usage.pressure.map(|pressure| pressure.memory_us),
+        io_pressure_us: usage.pressure.map(|pressure| pressure.io_us),
+    }))
+}

@@ -1,0 +1,93 @@
+//! Lists what a container has written to its root file system, and makes an image of it.
+//!
+//! The image gets nothing of the task's manifest. So no variable gets into it, whether it holds a secret or not.
+
+use crate::clock::unix_ms;
+use crate::images;
+use crate::machine::Machine;
+use crate::serve::chosen::Chosen;
+use crate::serve::{Agent, failed};
+use anyhow::{Context as _, Result};
+use container_archive::{Change, Written};
+use container_image::{Commit, Imported, Reference};
+use dray_proto::v1::file_change::Kind;
+use dray_proto::v1::{CommitRequest, ContainerRef, FileChange, Image};
+use std::fs::File;
+use std::io::{BufWriter, Seek};
+use std::time::SystemTime;
+use tonic::Status;
+
+pub(super) async fn diff(agent: &Agent, wanted: &ContainerRef) -> Result<Vec<FileChange>, Status> {
+    let changes = read(agent, &Chosen::find(agent, wanted)?, |_, written| Ok(written.changes()?)).await?;
+    let changes = changes.into_iter().map(|(path, change)| {
+        let kind = match change {
+            Change::Added => Kind::Added,
+            Change::Changed => Kind::Changed,
+            Change::Deleted => Kind::Deleted,
+        };
+        FileChange { kind: kind.into(), path: path.to_string_lossy().into_owned() }
+    });
+    Ok(changes.collect())
+}
+
+pub(super) async fn commit(agent: &Agent, request: CommitRequest) -> Result<Image, Status> {
+    let chosen = Chosen::find(agent, &request.container.unwrap_or_default())?;
+    let commit = Commit {
+        reference: new_name(&request.reference)?,
+        created: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+        created_by: format!("clusterctl commit {}", chosen.task.task),
+        comment: request.message,
+    };
+    let layer = read(agent, &chosen, pack).await?;
+    let expected = agent.images.clone();
+    let made = agent.machine.blocking(move |machine| {
+        let base = machine
+            .images
+            .image(&chosen.task.image.context("the cluster has no such image")?.digest.parse()?)?;
+        let made = machine.images.commit(&base, layer, &commit)?;
+        expected.expected.expect(made.reference.pinned(&made.image.manifest).to_string());
+        Ok(made)
+    });
+    let Imported { reference, image } = made.await.map_err(|error| failed(&error))?;
+    images::refresh(&agent.images).await;
+    Ok(Image {
+        reference: reference.to_string(),
+        digest: image.manifest.to_string(),
+        size_bytes: image.size_bytes(),
+        nodes: vec![agent.machine.config.name.to_string()],
+        imported_ms: unix_ms(),
+    })
+}
+
+fn new_name(text: &str) -> Result<Reference, Status> {
+    let name: Reference =
+        text.parse().map_err(|error| Status::invalid_argument(format!("{text:?}: {error}")))?;
+    match name.digest() {
+        None => Ok(name),
+        Some(_) => Err(Status::invalid_argument(format!("{text} has a digest; write NAME:TAG"))),
+    }
+}
+
+/// Reads what a container has written. Fails if the files were removed meanwhile, because some would be missing.
+async fn read<T: Send + 'static>(
+    agent: &Agent,
+    chosen: &Chosen,
+    read: fn(&Machine, &Written) -> Result<T>,
+) -> Result<T, Status> {
+    let (before, name) = (chosen.started(agent).await?, chosen.name.clone());
+    let result = agent.machine.blocking(move |machine| read(machine, &machine.runtime.written(&name)?)).await;
+    let is_same =
+        chosen.started(agent).await.is_ok_and(|now| (now.shim, now.phase) == (before.shim, before.phase));
+    if !is_same || chosen.has_left(&agent.node.assignment()) {
+        return Err(chosen.refusal("has ended or moved while its files were read; try again"));
+    }
+    result.map_err(|error| failed(&error))
+}
+
+/// Writes the layer to a file without a name, so that a crash leaves nothing.
+fn pack(machine: &Machine, written: &Written) -> Result<File> {
+    let mut layer = tempfile::tempfile_in(&machine.config.data_dir).context("make a file for the layer")?;
+    written.pack(BufWriter::new(&layer)).context("pack the container's files")?;
+    layer.rewind()?;
+    Ok(layer)
+}

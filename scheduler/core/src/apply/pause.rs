@@ -1,0 +1,33 @@
+//! A user pauses a task, or lets it run again.
+//!
+//! A pause never overlaps with a move or a checkpoint, which freeze and thaw the task themselves: whichever comes second is
+//! refused. A pause ends by itself with the run of the container ([`Task::keeps_pause_of`]).
+
+use crate::checkpoints::check_task;
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::event::Level;
+use dray_model::ids::TaskId;
+use dray_model::{Task, TaskPhase};
+
+pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> Result<Reply, Refusal> {
+    let task = state.task(id).ok_or_else(|| Refusal::UnknownTask { task: id.clone() })?;
+    if task.paused == paused {
+        return Ok(Reply::Done);
+    }
+    if paused {
+        check(state, task)?;
+    }
+    state.edit_task(id, |task| task.paused = paused);
+    let reason = if paused { "Paused" } else { "Unpaused" };
+    state.event(Level::Info, format!("task/{id}"), reason, "a user has asked for it".to_owned());
+    Ok(Reply::Done)
+}
+
+fn check(state: &State, task: &Task) -> Result<(), Refusal> {
+    if task.observed.phase != TaskPhase::Running {
+        return Err(Refusal::NothingToPause { task: task.id.clone(), phase: task.observed.phase });
+    }
+    check_task(state, task).map(drop)
+}

@@ -1,0 +1,129 @@
+//! The service `Containers`. Every call is passed on to the agent of the task's node.
+
+use super::Api;
+use super::agents::Line;
+use super::error::missing;
+use super::stream::{Boxed, joined};
+use dray_model::{Task, TaskPhase};
+use dray_proto::v1 as wire;
+use futures::{StreamExt, stream};
+use scheduler_core::State;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tonic::{Request, Response, Status, Streaming};
+use wire::containers_server::Containers;
+
+/// How long a node may take to tell what its containers use.
+const STATS_TIMEOUT: Duration = Duration::from_secs(4);
+/// How many nodes are asked for that at the same time.
+const STATS_NODES_MAX: usize = 256;
+
+#[tonic::async_trait]
+impl Containers for Api {
+    type AttachStream = Boxed<wire::AttachResponse>;
+    type CopyOutStream = Boxed<wire::CopyResponse>;
+    type CopyInStream = Boxed<wire::CopyResponse>;
+    type DiffStream = Boxed<wire::FileChange>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<wire::AttachRequest>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        let mut input = request.into_inner();
+        let first = input.message().await?.unwrap_or_default();
+        let Some(wire::attach_request::Message::Start(start)) = &first.message else {
+            return Err(missing("start"));
+        };
+        let line = self.line_to(&start.task).await?;
+        line.relay(line.containers().attach(joined(first, input)).await)
+    }
+
+    async fn copy_out(
+        &self,
+        request: Request<wire::CopyOutRequest>,
+    ) -> Result<Response<Self::CopyOutStream>, Status> {
+        let line = self.line_to_container(request.get_ref().container.as_ref()).await?;
+        line.relay(line.containers().copy_out(request.into_inner()).await)
+    }
+
+    async fn copy_in(
+        &self,
+        request: Request<Streaming<wire::CopyInRequest>>,
+    ) -> Result<Response<Self::CopyInStream>, Status> {
+        let mut input = request.into_inner();
+        let first = input.message().await?.unwrap_or_default();
+        let Some(wire::copy_in_request::Message::Start(start)) = &first.message else {
+            return Err(missing("start"));
+        };
+        let line = self.line_to_container(start.container.as_ref()).await?;
+        line.relay(line.containers().copy_in(joined(first, input)).await)
+    }
+
+    async fn top(&self, request: Request<wire::ContainerRef>) -> Result<Response<wire::TopResponse>, Status> {
+        let line = self.line_to(&request.get_ref().task).await?;
+        line.answer(line.containers().top(request.into_inner()).await).map(Response::new)
+    }
+
+    async fn stats(
+        &self,
+        request: Request<wire::StatsRequest>,
+    ) -> Result<Response<wire::StatsResponse>, Status> {
+        let by_node = self.read(|state| running_by_node(state, &request.get_ref().names)).await??;
+        let mut answers =
+            stream::iter(by_node).map(|tasks| self.stats_of_node(tasks)).buffer_unordered(STATS_NODES_MAX);
+        let mut all = wire::StatsResponse::default();
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok(answer) => all.containers.extend(answer.containers),
+                Err(status) => all.warnings.push(status.message().to_owned()),
+            }
+        }
+        all.containers.sort_by_cached_key(|stats| stats.task.parse::<dray_model::ids::TaskId>().ok());
+        Ok(Response::new(all))
+    }
+
+    async fn diff(&self, request: Request<wire::ContainerRef>) -> Result<Response<Self::DiffStream>, Status> {
+        let line = self.line_to(&request.get_ref().task).await?;
+        line.relay(line.containers().diff(request.into_inner()).await)
+    }
+
+    async fn commit(&self, request: Request<wire::CommitRequest>) -> Result<Response<wire::Image>, Status> {
+        let line = self.line_to_container(request.get_ref().container.as_ref()).await?;
+        let image = line.answer(line.containers().commit(request.into_inner()).await)?;
+        self.announce(line.node, image).await.map(Response::new)
+    }
+}
+
+impl Api {
+    async fn line_to_container(&self, container: Option<&wire::ContainerRef>) -> Result<Line, Status> {
+        self.line_to(&container.ok_or_else(|| missing("container"))?.task).await
+    }
+
+    /// Asks the node that has these tasks.
+    async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
+        let line = self.line_to(names.first().ok_or_else(|| missing("names"))?).await?;
+        let answer =
+            tokio::time::timeout(STATS_TIMEOUT, line.containers().stats(wire::StatsRequest { names })).await;
+        line.answer(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))))
+    }
+}
+
+/// The running tasks that the names of tasks and workloads stand for: one list for each node.
+fn running_by_node(state: &State, names: &[String]) -> Result<Vec<Vec<String>>, Status> {
+    let is_named =
+        |task: &Task, name: &String| task.id.workload.as_str() == name || task.id.to_string() == *name;
+    let exists = |name: &String| {
+        name.parse().is_ok_and(|name| state.workload(&name).is_some())
+            || name.parse().is_ok_and(|id| state.task(&id).is_some())
+    };
+    if let Some(unknown) = names.iter().find(|name| !exists(name)) {
+        return Err(Status::not_found(format!("there is no workload and no task {unknown}")));
+    }
+    let mut by_node = BTreeMap::<_, Vec<String>>::new();
+    for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {
+        if names.is_empty() || names.iter().any(|name| is_named(task, name)) {
+            by_node.entry(&task.node).or_default().push(task.id.to_string());
+        }
+    }
+    Ok(by_node.into_values().collect())
+}

@@ -1,0 +1,267 @@
+//! The everyday commands for one task: attach, cp, diff, commit, top, stats, pause, wait, edit and rename.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::manifest::{COUNT, shell};
+use dray_e2e::wait;
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+use tempfile::NamedTempFile;
+
+const TWO: Size = Size { schedulers: 1, nodes: 2 };
+const SOON: Duration = Duration::from_secs(60);
+const VOLUME: &str = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]";
+
+/// A shell script in a container with further fields.
+fn with_fields(name: &str, script: &str, fields: &[&str]) -> String {
+    let fields = fields.join("\n        ");
+    shell(name, 1, script).replace("        resources:", &format!("        {fields}\n        resources:"))
+}
+
+fn ctl(cluster: &Cluster, line: &str) -> Result<String> {
+    cluster.ctl(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn refused(cluster: &Cluster, line: &str, reason: &str) -> Result<()> {
+    has(&cluster.ctl_refused(&line.split(' ').collect::<Vec<_>>(), b"")?, reason)
+}
+
+fn sh(cluster: &Cluster, task: &str, script: &str) -> Result<String> {
+    cluster.ctl(&["exec", task, "sh", "-ec", script])
+}
+
+fn has(text: &str, part: &str) -> Result<()> {
+    ensure!(text.contains(part), "{part:?} is not in {text:?}");
+    Ok(())
+}
+
+fn move_away(cluster: &Cluster, task: &str) -> Result<()> {
+    let other = if cluster.task(task)?.node == "node-1" { "node-2" } else { "node-1" };
+    cluster.moved(task, other).map(drop)
+}
+
+fn restart_agent(cluster: &Cluster, task: &str) -> Result<()> {
+    cluster.restart(&cluster.task(task)?.node)?;
+    wait::settled("the agent to answer", SOON, || cluster.ctl(&["top", task]).map(drop))
+}
+
+/// `clusterctl attach`, with a terminal as its input.
+struct Attached {
+    child: Child,
+    keyboard: File,
+    screen: NamedTempFile,
+}
+
+impl Attached {
+    fn to(cluster: &Cluster, task: &str) -> Result<Attached> {
+        let size = nix::pty::Winsize { ws_row: 33, ws_col: 111, ws_xpixel: 0, ws_ypixel: 0 };
+        let (terminal, screen) = (nix::pty::openpty(&size, None)?, NamedTempFile::new()?);
+        let output = || screen.as_file().try_clone().map(OwnedFd::from);
+        let mut command = cluster.command(&["attach", task])?;
+        let child = command.stdin(terminal.slave).stdout(output()?).stderr(output()?).spawn()?;
+        let attached = Attached { child, keyboard: terminal.master.into(), screen };
+        attached.answers("", "Attached to")?;
+        Ok(attached)
+    }
+
+    fn answers(&self, typed: &str, shown: &str) -> Result<()> {
+        (&self.keyboard).write_all(typed.as_bytes())?;
+        wait::settled("the answer", SOON, || has(&fs::read_to_string(&self.screen)?, shown))
+    }
+
+    fn exits(mut self, typed: &str, code: i32) -> Result<()> {
+        self.answers(typed, "")?;
+        let status = wait::until("attach to end", SOON, || Ok(self.child.try_wait()?))?;
+        ensure!(status.code() == Some(code), "{status}: {}", fs::read_to_string(&self.screen)?);
+        Ok(())
+    }
+}
+
+impl Drop for Attached {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+#[test]
+fn an_attached_terminal_and_unread_input_follow_their_tasks() -> Result<()> {
+    with("attach", TWO, |cluster| {
+        cluster.import("busybox")?;
+        ctl(cluster, "run -dit --name box busybox:1 sh")?;
+        let slow = "read a; echo got $a; until [ -e /go ]; do sleep 0.1; done; read b; echo got $b >&2; read c; exit $c";
+        cluster.ctl(&["run", "-di", "--name", "pipe", "busybox:1", "sh", "-c", slow])?;
+        cluster.running("box-0")?;
+        let waiting =
+            cluster.command(&["wait", "box-0", "--timeout", "5m"])?.stdout(Stdio::piped()).spawn()?;
+        let terminal = Attached::to(cluster, "box-0")?;
+        terminal.answers("x=6; stty size\n", "33 111")?;
+        move_away(cluster, "box-0")?;
+        terminal.answers("", "Attached again")?;
+        terminal.answers("sh -c \"echo is $((x*7)); sleep 999\"\n", "is 42")?;
+        terminal.answers("\x03", "^C")?;
+        terminal.answers("echo code $?\n", "code 130")?;
+        terminal.exits("\x10\x11", 0)?;
+        restart_agent(cluster, "box-0")?;
+        Attached::to(cluster, "box-0")?.exits("echo result > /out; exit $x\n", 6)?;
+        ensure!(waiting.wait_with_output()?.stdout == b"6\n", "wait has printed another code");
+        has(&ctl(cluster, "logs box-0")?, "is 42")?;
+        // A task that has ended still gives its files.
+        has(&ctl(cluster, "cp box-0:/out -")?, "result\n")?;
+        has(&ctl(cluster, "diff box-0")?, "A /out")?;
+        refused(cluster, "cp /etc/passwd box-0:/", "has ended")?;
+
+        let pipe = Attached::to(cluster, "pipe-0")?;
+        // Ctrl-V keeps the terminal from ending the line, so both lines arrive together.
+        pipe.answers("one\x16\ntwo\n", "got one")?;
+        move_away(cluster, "pipe-0")?;
+        pipe.answers("", "Attached again")?;
+        sh(cluster, "pipe-0", "touch /go")?;
+        pipe.answers("", "got two")?;
+        pipe.exits("9\n", 9)?;
+        ctl(cluster, "delete workload box pipe --wait").map(drop)
+    })
+}
+
+#[test]
+fn files_are_copied_inside_of_the_container_and_committed_without_secrets() -> Result<()> {
+    with("files", TWO, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply("{apiVersion: dray/v1, kind: Secret, metadata: {name: shop}, data: {key: hunter2}}")?;
+        let fields = [
+            "env: [{ name: KEY, secret: shop/key }]",
+            "files: [{ path: /keys/shop, secret: shop/key }]",
+            VOLUME,
+        ];
+        cluster.apply(&with_fields("box", COUNT, &fields))?;
+        cluster.running("box-0")?;
+        commit(cluster)?;
+        copy(cluster)?;
+        ctl(cluster, "delete workload box mover --volumes --wait").map(drop)
+    })
+}
+
+fn commit(cluster: &Cluster) -> Result<()> {
+    let script = "grep -q $KEY /keys/shop; rm -r /srv/www /etc/group; mkdir /srv/www; echo new > /srv/www/a
+        chown 7:8 /srv/www/a; ln /srv/www/a /srv/b; touch /data/x /dev/shm/x";
+    sh(cluster, "box-0", script)?;
+    let changes = ctl(cluster, "diff box-0")?;
+    let expected =
+        "C /etc\nD /etc/group\nC /srv\nA /srv/b\nC /srv/www\nA /srv/www/a\nD /srv/www/index.html\n";
+    ensure!(changes == expected, "{changes}");
+    refused(cluster, "commit box-0 NO:NAME:", "NO:NAME:")?;
+    ensure!(cluster.task("box-0")?.ready, "a commit that failed has left the task paused");
+    ctl(cluster, "commit box-0 mine:1")?;
+    let look = "echo key=$KEY; find /srv /keys /data /etc/group -type f 2>&- | sort; stat -c %u:%g:%h /srv/b";
+    let seen = cluster.ctl(&["run", "--rm", "mine:1", "sh", "-c", look])?;
+    ensure!(seen == "key=\n/srv/b\n/srv/www/a\n7:8:2\n", "{seen}");
+    // The files of a renamed directory stay in the layers of the old image, and must get into the new one.
+    let script = "mv /srv /old; rm /old/b; mkdir /new; mv /old /new/srv; mv /new/srv/www /new/srv/web";
+    cluster.ctl(&["run", "--name", "mover", "mine:1", "sh", "-ec", script])?;
+    let changes = ctl(cluster, "diff mover-0")?;
+    ensure!(changes == "A /new\nA /new/srv\nA /new/srv/web\nA /new/srv/web/a\nD /srv\n", "{changes}");
+    ctl(cluster, "commit mover-0 mine:2")?;
+    let seen = ctl(cluster, "run --rm mine:2 grep -r new /new")?;
+    ensure!(seen == "/new/srv/web/a:new\n", "{seen}");
+    Ok(())
+}
+
+fn copy(cluster: &Cluster) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let here = dir.path().display();
+    let large: Vec<u8> = (0..=250).cycle().take(5 << 20).collect();
+    fs::create_dir(dir.path().join("tree"))?;
+    fs::write(dir.path().join("tree/large"), &large)?;
+    sh(cluster, "box-0", &format!("rm $(which tar); mkdir -p {here}; ln -s /../..{here} /trap"))?;
+    ctl(cluster, &format!("cp {here}/tree box-0:/data"))?;
+    sh(cluster, "box-0", "test -O /data/tree/large; chmod 4755 /data/tree/large; mkfifo /data/tree/fifo")?;
+    ctl(cluster, &format!("cp box-0:/data/tree {here}/back"))?;
+    let back = dir.path().join("back/large");
+    ensure!(fs::read(&back)? == large && back.metadata()?.mode() & 0o7777 == 0o755, "it came back changed");
+    // The link names a directory of the node, but leads to the container's own.
+    refused(cluster, "cp box-0:/trap/tree -", "No such file")?;
+    ctl(cluster, "cp /etc/passwd box-0:/trap/planted")?;
+    sh(cluster, "box-0", &format!("test -s {here}/planted"))?;
+    ensure!(!dir.path().join("planted").exists(), "a file was written to the node");
+    refused(cluster, "cp -L box-0:/proc/self/exe -", "No such file")?;
+    refused(cluster, &format!("cp {here}/tree box-0:/no/such"), "/no/such: No such file")?;
+    refused(cluster, &format!("cp {here}/none box-0:/"), "none: No such file")?;
+    refused(cluster, "cp -c other box-0:/etc -", "has no container")
+}
+
+/// The first item of a command's JSON.
+fn first(cluster: &Cluster, line: &str) -> Result<Value> {
+    let all: Value = serde_json::from_str(&ctl(cluster, &format!("{line} -o json"))?)?;
+    all["items"].get(0).cloned().with_context(|| format!("{line} lists nothing"))
+}
+
+#[test]
+fn a_paused_task_stays_frozen_until_it_is_unpaused_or_stopped() -> Result<()> {
+    with("pause", TWO, |cluster| {
+        cluster.import("busybox")?;
+        let script =
+            format!("httpd -p 80 -h /srv/www; {}", COUNT.replace("exit 0", "echo bye > /data/last; exit 0"));
+        let side =
+            format!("      - {{ name: side, image: busybox:1, args: [sh, -c, {COUNT:?}] }}\n    restart:");
+        let probe = "health: { http: { port: 80, path: / }, every: 1s, timeout: 1s }";
+        cluster.apply(
+            &with_fields("web", &script, &[probe, VOLUME])
+                .replace("stopGrace: 1s", "stopGrace: 60s")
+                .replace("    restart:", &side),
+        )?;
+        cluster.running("web-0")?;
+        ctl(cluster, "wait web-0 --for ready --timeout 1m")?;
+        let used = first(cluster, "stats web --no-stream")?;
+        let is_counted =
+            ["memoryBytes", "receivedBytes", "pids"].iter().all(|key| used[key].as_u64() > Some(0));
+        ensure!(is_counted && used["memoryLimitBytes"] == 64 << 20, "{used}");
+
+        ctl(cluster, "pause web-0")?;
+        for line in ["migrate web-0", "checkpoint create web-0", "exec web-0 true"] {
+            refused(cluster, line, "is paused")?;
+        }
+        let log = ctl(cluster, "logs web-0 -c side")?;
+        restart_agent(cluster, "web-0")?;
+        let init = first(cluster, "top web-0")?;
+        ensure!(init["pid"] == 1 && init["uid"] == 0, "{init}");
+        ensure!(first(cluster, "stats --no-stream")?["cpuPercent"] == 0.0, "it uses the processor");
+        has(&ctl(cluster, "cp web-0:/srv/www -")?, "Hello from Dray")?;
+        ctl(cluster, "cp -c side /etc/passwd web-0:/mine")?;
+        has(&ctl(cluster, "diff web-0 -c side")?, "A /mine")?;
+        refused(cluster, "cp web-0:/mine -", "No such file")?;
+        has(&ctl(cluster, "get tasks")?, "Paused ")?;
+        ensure!(!cluster.task("web-0")?.ready && ctl(cluster, "logs web-0 -c side")? == log, "it has run");
+
+        ctl(cluster, "unpause web-0")?;
+        ctl(cluster, "exec -c side web-0 true")?;
+        move_away(cluster, "web-0")?;
+        ensure!(cluster.task("web-0")?.restarts == 0, "it was started anew");
+        edit(cluster)?;
+        ctl(cluster, "pause web-0")?;
+        refused(cluster, "rename web shop", "--restart")?;
+        ctl(cluster, "rename web shop --restart")?;
+        cluster.running("shop-0")?;
+        // The paused task was thawed for its last words, and its volume has the new name.
+        has(&sh(cluster, "shop-0", "cat /data/last")?, "bye")?;
+        ctl(cluster, "delete workload shop --volumes --wait").map(drop)
+    })
+}
+
+fn edit(cluster: &Cluster) -> Result<()> {
+    let drafts = tempfile::tempdir()?;
+    for (editor, succeeds, kept) in
+        [("sed -i s/64Mi/96Mi/", true, 0), ("true", true, 0), ("sed -i s/96Mi/much/", false, 1)]
+    {
+        let done =
+            cluster.command(&["edit", "web"])?.env("VISUAL", editor).env("TMPDIR", drafts.path()).output()?;
+        ensure!(
+            (done.status.success(), fs::read_dir(&drafts)?.count()) == (succeeds, kept),
+            "{editor}: {done:?}"
+        );
+    }
+    has(&ctl(cluster, "get workload web -o yaml")?, "96Mi")
+}
