@@ -137,11 +137,13 @@ impl Leader<'_> {
                 continue;
             };
             let node = self.cluster.handle().view(|state| {
-                let node = state.node(state.task(&failure.task)?.node.as_ref()?)?;
-                Some((node.name.clone(), node.about.peer_address))
+                let task = state.task(&failure.task)?;
+                let node = state.node(task.node.as_ref()?)?;
+                Some((node.name.clone(), node.about.peer_address, failed_container(task)))
             });
-            let Some((node, address)) = node else { continue };
-            match timeout(LAST_WORDS_TIMEOUT, last_words(self.agents, &node, address, &failure.task)).await {
+            let Some((node, address, container)) = node else { continue };
+            let reading = last_words(self.agents, &node, address, (&failure.task, container));
+            match timeout(LAST_WORDS_TIMEOUT, reading).await {
                 Ok(Ok(said)) => failure.said = said,
                 Ok(Err(error)) => {
                     tracing::info!(task = %failure.task, %error, "read the last lines of a failed task")
@@ -181,16 +183,27 @@ impl Leader<'_> {
     }
 }
 
+/// Which of several containers is to blame for a task's failure. An empty name means the main container.
+fn failed_container(task: &dray_model::Task) -> String {
+    let all = &task.observed.containers;
+    let ended = all.iter().find(|one| one.last_exit.is_some() && one.last_exit == task.observed.last_exit);
+    ended
+        .or_else(|| all.iter().find(|one| one.running && !one.ready))
+        .map(|one| one.name.clone())
+        .unwrap_or_default()
+}
+
 /// The last lines of a task's log; those of its container before, if the present one has printed nothing yet.
 async fn last_words(
     agents: &Agents,
     node: &NodeName,
     address: SocketAddr,
-    task: &TaskId,
+    (task, container): (&TaskId, String),
 ) -> Result<String, Status> {
     for previous in [false, true] {
         let request = LogsRequest {
             task: task.to_string(),
+            container: container.clone(),
             tail_lines: Some(LAST_LINES),
             previous,
             ..LogsRequest::default()

@@ -119,11 +119,7 @@ fn asked(id: &InstanceId, task: &TaskAssignment) -> impl Iterator<Item = (Member
 fn note(machine: &Machine, member: &Member, checkup: &Checkup, probes: &Probes) -> Standing {
     let own = checkup.standing(probes);
     remember(machine, member, &Record { checkup: checkup.clone(), standing: own.clone() });
-    // The record may not have been written.
-    match standing(machine, &member.instance) {
-        all if all == Standing::Ready || (own.is_ill() && !all.is_ill()) => own,
-        all => all,
-    }
+    record::standing_with(machine, &member.instance, Some((member, &own)))
 }
 
 /// The probes of a task: those of its manifest, or else that of its image.

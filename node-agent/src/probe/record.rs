@@ -40,8 +40,20 @@ pub(crate) fn recall(machine: &Machine, id: &impl ContainerName) -> Option<Recor
 
 /// What follows for a task from the records of all its containers.
 pub(crate) fn standing(machine: &Machine, id: &InstanceId) -> Standing {
-    let of = |member: &Member| recall(machine, member).map(|known| known.standing).unwrap_or_default();
-    match active(machine, id).unwrap_or_default().as_slice() {
+    standing_with(machine, id, None)
+}
+
+/// What follows for a task if one container's standing is known. That container's record may not have been written.
+pub(super) fn standing_with(
+    machine: &Machine,
+    id: &InstanceId,
+    known: Option<(&Member, &Standing)>,
+) -> Standing {
+    let of = |member: &Member| match known {
+        Some((whose, standing)) if whose.number == member.number => standing.clone(),
+        Some(_) | None => recall(machine, member).map(|record| record.standing).unwrap_or_default(),
+    };
+    match active(machine, id).unwrap_or_else(|_| vec![Member::main(id)]).as_slice() {
         [only] => of(only),
         all => worst(all.iter().map(|member| (member.name.clone(), of(member)))),
     }

@@ -20,6 +20,8 @@ const TIME: Duration = Duration::from_secs(120);
 /// One container's log.
 struct Wanted<'t> {
     task: &'t Task,
+    /// Empty if the task has only one container.
+    container: &'t str,
     previous: bool,
 }
 
@@ -45,8 +47,8 @@ pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&T
             );
             continue;
         }
-        for previous in [false, true].into_iter().take(if task.restarts > 0 { 2 } else { 1 }) {
-            let node_answers = one(to, client, &Wanted { task, previous }).await?;
+        for wanted in logs_of(task) {
+            let node_answers = one(to, client, &wanted).await?;
             if !node_answers {
                 silent.insert(task.node.clone());
                 break;
@@ -56,13 +58,30 @@ pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&T
     Ok(())
 }
 
+fn logs_of(task: &Task) -> impl Iterator<Item = Wanted<'_>> {
+    let names =
+        task.containers.iter().map(|one| one.name.as_str()).chain(task.containers.is_empty().then_some(""));
+    let runs = [false, true].into_iter().take(if task.restarts > 0 { 2 } else { 1 });
+    names.flat_map(move |container| runs.clone().map(move |previous| Wanted { task, container, previous }))
+}
+
 /// Collects one log. Returns whether the task's node answers.
 async fn one(to: &mut Collector<'_>, client: &Client, wanted: &Wanted<'_>) -> Result<bool> {
-    let Wanted { task, previous } = *wanted;
-    let name = format!("logs/{}{}.log", file_name(&task.id), if previous { ".previous" } else { "" });
+    let Wanted { task, container, previous } = *wanted;
+    let whose = if container.is_empty() {
+        file_name(&task.id)
+    } else {
+        format!("{}.{}", file_name(&task.id), file_name(container))
+    };
+    let name = format!("logs/{whose}{}.log", if previous { ".previous" } else { "" });
     to.say(format_args!("reading the log of {}", task.id));
-    let request =
-        LogsRequest { task: task.id.clone(), tail_lines: Some(LINES), previous, ..Default::default() };
+    let request = LogsRequest {
+        task: task.id.clone(),
+        container: container.into(),
+        tail_lines: Some(LINES),
+        previous,
+        ..Default::default()
+    };
     let mut tail = Tail::new(BYTES);
     // Values are replaced before lines are cut, so that no piece of a value is left.
     let mut keep = |line: LogLine| tail.push(to.secrets.clean(&shown(&line)));

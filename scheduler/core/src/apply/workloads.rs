@@ -426,6 +426,14 @@ pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
 /// Refuses what could run nowhere. Without nodes there is nothing to compare
 /// with, and the tasks wait.
 pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), Refusal> {
+    // Earlier versions wrote such a request to the log, and refused it then.
+    if template.containers.len() > 1 && state.level() < Rules::SECRETS {
+        let (field, problem) = (
+            "spec.template.containers".into(),
+            "upgrade the cluster to run several containers in a task".into(),
+        );
+        return Err(Refusal::Invalid { violations: vec![Violation { field, problem }] });
+    }
     secrets::check_sources(state, template)?;
     if state.nodes().is_empty() {
         return Ok(());
