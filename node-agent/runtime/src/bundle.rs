@@ -108,12 +108,6 @@ impl IdMap {
         self
     }
 
-    /// Also maps the high ids of another container, which shares the user namespace.
-    #[must_use]
-    pub fn joined(self, other: Self) -> Self {
-        self.with_high(other.high)
-    }
-
     /// Whether the container has this user id, and this group id.
     #[must_use]
     pub fn has(&self, id: u32) -> bool {
