@@ -38,6 +38,8 @@ soak: images ## moves of mixed programs, each with a random fault (N=MOVES, FIRS
 
 test: images ## run every test: unit, simulation, end to end
 	command -v restic >/dev/null || apt-get -qq --yes --no-install-recommends install restic >/dev/null
+	for tool in docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils; do \
+		command -v $${tool%:*} >/dev/null || apt-get -qq --yes --no-install-recommends install $${tool#*:} >/dev/null; done
 	tests/run.sh
 
 test-upgrade: images ## upgrade a running cluster of an earlier version under clients (builds that version once, in minutes)
@@ -68,7 +70,7 @@ $(TOOLS)/bin/cargo-deny:
 
 bench: images ## figures beside plain CRIU, podman and runc (target/bench/report.json)
 	examples/images/build.sh python
-	for peer in runc podman; do command -v $$peer >/dev/null || apt-get -qq --yes --no-install-recommends install $$peer >/dev/null; done
+	for peer in runc podman docker-registry; do command -v $$peer >/dev/null || apt-get -qq --yes --no-install-recommends install $$peer >/dev/null; done
 	command -v dockerd >/dev/null || apt-get -qq --yes --no-install-recommends install docker.io >/dev/null
 	command -v dnsmasq >/dev/null || apt-get -qq --yes --no-install-recommends install dnsmasq-base >/dev/null
 	cargo build --locked --release $(PROGRAMS)

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 const FILES: &[&str] = &[
     "dray/v1/spec.proto",
     "dray/v1/resources.proto",
+    "dray/v1/images.proto",
     "dray/v1/api.proto",
     "dray/v1/containers.proto",
     "dray/v1/agent.proto",
@@ -21,6 +22,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let descriptors = protox::compile(FILES, ["."])?;
     std::fs::write(out.join("dray.v1.descriptors"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure().bytes(".dray.v1").btree_map(".dray.v1").compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .bytes(".dray.v1")
+        .btree_map(".dray.v1")
+        .skip_debug([".dray.v1.Registry"])
+        .compile_fds(descriptors)?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use crate::cmd::{
     apply, attach, changes, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
     describe, drain, edit, exec, explain, get, image, local, logs, migrate, pause, port_forward, proxy,
-    rebalance, rename, restart, rollout, run, scale, secret, stats, top, version, volume, wait,
+    rebalance, registry, rename, restart, rollout, run, scale, secret, stats, top, version, volume, wait,
 };
 use crate::connection::Connection;
 use clap::{Parser, Subcommand};
@@ -107,8 +107,10 @@ pub(crate) enum Command {
     Drain(drain::Args),
     /// Spread the running tasks evenly over the nodes
     Rebalance(rebalance::Args),
-    /// Import, list and delete images
+    /// Pull, build, push, list and delete images
     Image(image::Args),
+    /// Log in to registries, and say how nodes reach them
+    Registry(registry::Args),
     /// Back volumes up, restore them, and give tasks other ones
     Volume(volume::Args),
     /// Store passwords and keys for containers, encrypted
@@ -205,6 +207,8 @@ mod tests {
         "convert -p shop --profile a --env-file b -o json",
         "image import redis.tar --name redis:7",
         "image list -o json",
+        "image build -t shop:2 --build-arg A=1 . -- --no-cache",
+        "registry login r.example -u alice --password-stdin --authority ca.pem --mirror a.b --mirror c.d",
         "checkpoint create redis-0",
         "checkpoint create task/redis-0 --name before --leave-running --base redis-0-7 --no-wait -o json",
         "checkpoint list -o wide",

@@ -2,7 +2,7 @@
 //! [`Raw`] restores the terminal's earlier mode.
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
-use std::io;
+use std::io::{self, Read};
 
 /// A terminal in raw mode.
 pub(crate) struct Raw {
@@ -25,6 +25,25 @@ impl Drop for Raw {
         // The terminal may be gone by now.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
     }
+}
+
+/// Reads a line from the terminal without showing it. In raw mode Ctrl-C is a key, so the terminal is restored after it, too.
+pub(crate) fn read_hidden() -> io::Result<String> {
+    const CTRL_C: u8 = 3;
+    const CTRL_D: u8 = 4;
+    const ERASE: [u8; 2] = [8, 127];
+    let _raw = Raw::enter()?;
+    let mut line = Vec::new();
+    for key in io::stdin().lock().bytes() {
+        match key? {
+            b'\r' | b'\n' => return String::from_utf8(line).map_err(io::Error::other),
+            CTRL_C | CTRL_D => break,
+            // A character of UTF-8 may have several bytes.
+            key if ERASE.contains(&key) => while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {},
+            key => line.push(key),
+        }
+    }
+    Err(io::ErrorKind::Interrupted.into())
 }
 
 /// Rows and columns of the terminal.

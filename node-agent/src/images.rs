@@ -1,22 +1,29 @@
 //! Keeps the container images that are assigned to this node. Those that it lacks are fetched from other nodes, and
-//! those that nothing needs any more are removed.
+//! those that nothing needs any more are removed. A registry is asked only when a scheduler orders a pull.
+
+mod layers;
+mod peers;
+mod progress;
+mod pull;
+pub(crate) mod registry;
+
+pub(crate) use progress::Progress;
+pub(crate) use pull::pull;
 
 use crate::expected::Expected;
 use crate::handle::{NodeHandle, publish};
 use crate::machine::Machine;
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, bail};
 use container_image::{Collected, Digest, Reference, UnpackLimits};
 use dray_model::assignment::{ImageAssignment, ImageReport};
 use dray_model::image::pinned;
-use dray_proto::connect::Whom;
-use dray_proto::v1::FetchImageRequest;
-use dray_proto::v1::peer_client::PeerClient;
+use dray_proto::v1::ImageProgress;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio_stream::StreamExt;
-use tokio_util::io::{StreamReader, SyncIoBridge};
+use tokio::sync::{Notify, Semaphore, watch};
 
 /// The pause before something that has failed is tried again.
 const IMAGE_RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -30,17 +37,64 @@ pub(crate) struct Images {
     kept: watch::Sender<BTreeMap<String, ImageReport>>,
     /// Images that were imported here and aren't assigned yet, by name and digest.
     pub(crate) expected: Expected<String>,
+    /// The images that are being fetched from other nodes.
+    fetches: Arc<Mutex<BTreeMap<Digest, Weak<Fetching>>>>,
+    /// Wakes [`keep`] when a pull has ended, which may have left layers of half an image.
+    pull_ended: Arc<Notify>,
+}
+
+/// What all tasks share that wait for the same image.
+#[derive(Debug)]
+struct Fetching {
+    /// One of them fetches, and the others wait for it.
+    turn: Semaphore,
+    progress: Progress,
+}
+
+/// Has the store swept when it is dropped.
+struct Sweep(Arc<Notify>);
+
+impl Drop for Sweep {
+    fn drop(&mut self) {
+        self.0.notify_one();
+    }
 }
 
 impl Images {
     pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> Images {
         let (machine, node) = (machine.clone(), node.clone());
-        Images { machine, node, kept: watch::Sender::default(), expected: Expected::new() }
+        Images {
+            machine,
+            node,
+            kept: watch::Sender::default(),
+            expected: Expected::new(),
+            fetches: Arc::default(),
+            pull_ended: Arc::default(),
+        }
     }
 
     /// A receiver that wakes when the images in the store change.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<String, ImageReport>> {
         self.kept.subscribe()
+    }
+
+    /// How much has arrived of an image that is being fetched from another node.
+    pub(crate) fn progress(&self, digest: &Digest) -> ImageProgress {
+        let fetching = self.fetches.lock().get(digest).and_then(Weak::upgrade);
+        fetching.map(|fetching| fetching.progress.now()).unwrap_or_default()
+    }
+
+    fn fetching(&self, digest: &Digest) -> Arc<Fetching> {
+        let mut fetches = self.fetches.lock();
+        fetches.retain(|_, fetching| fetching.strong_count() > 0);
+        let new = || Arc::new(Fetching { turn: Semaphore::new(1), progress: Progress::default() });
+        let fetching = fetches.get(digest).and_then(Weak::upgrade).unwrap_or_else(new);
+        fetches.insert(digest.clone(), Arc::downgrade(&fetching));
+        fetching
+    }
+
+    fn sweep_afterwards(&self) -> Sweep {
+        Sweep(self.pull_ended.clone())
     }
 }
 
@@ -59,7 +113,7 @@ pub(crate) async fn keep(images: Images) {
         for image in wanted {
             if let Err(error) = ensure(&images, &image).await {
                 tracing::warn!(image = image.reference, "fetch the image: {error:#}");
-                missed = true;
+                (missed, littered) = (true, true);
             }
         }
         for image in surplus.iter().filter(|image| is_surplus(&images, image)) {
@@ -80,6 +134,11 @@ pub(crate) async fn keep(images: Images) {
             // If the pause ends first, the change is still there when it is asked for again.
             changed = assignment.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(IMAGE_RETRY_PAUSE), if missed => {}
+            // A notification that isn't taken stays for the next round.
+            () = images.pull_ended.notified() => {
+                refresh(&images).await;
+                littered = true;
+            }
         }
     }
 }
@@ -115,7 +174,7 @@ pub(crate) async fn layers(
 ) -> Result<Vec<PathBuf>> {
     let image = image.with_context(|| {
         let name = dray_model::image::name(name);
-        format!("no node has image {name} any more: import it again with `clusterctl image import FILE --name {name}`")
+        format!("no node has image {name} any more: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
     })?;
     let digest = ensure(images, image).await?;
     let name = image.reference.clone();
@@ -135,9 +194,17 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     if is_here(images, &reference, &digest).await? {
         return Ok(digest);
     }
+    let fetching = images.fetching(&digest);
+    let _turn = fetching.turn.acquire().await?;
+    if is_here(images, &reference, &digest).await? {
+        // The one who fetched the image may have been cancelled before it told the leader.
+        refresh(images).await;
+        return Ok(digest);
+    }
     let mut failures = Vec::new();
     for holder in image.holders.iter().filter(|holder| **holder != images.machine.config.listen) {
-        match fetch(images, &holder.to_string(), &reference, &digest).await {
+        match peers::fetch(images, &holder.to_string(), &reference.pinned(&digest), &fetching.progress).await
+        {
             Ok(()) => {
                 tracing::info!(image = %reference, %holder, "fetched the image");
                 refresh(images).await;
@@ -201,24 +268,6 @@ pub(crate) async fn sweep(images: &Images) -> bool {
             false
         }
     }
-}
-
-async fn fetch(images: &Images, holder: &str, reference: &Reference, digest: &Digest) -> Result<()> {
-    let mut peer = PeerClient::new(images.machine.credentials.channel_to(holder, Whom::AnyNode)?);
-    let request = FetchImageRequest { reference: reference.to_string(), digest: digest.to_string() };
-    // All that a status says of itself is three times the same.
-    let chunks = peer.fetch_image(request).await.map_err(|status| anyhow!("{}", status.message()))?;
-    let chunks = chunks.into_inner();
-    let chunks = chunks.map(|chunk| chunk.map(|chunk| chunk.data).map_err(std::io::Error::other));
-    let reader = SyncIoBridge::new(StreamReader::new(chunks));
-    let (reference, digest) = (reference.pinned(digest), digest.clone());
-    images
-        .machine
-        .blocking(move |machine| {
-            machine.images.receive(reader, &reference, &digest)?;
-            Ok(())
-        })
-        .await
 }
 
 #[cfg(test)]

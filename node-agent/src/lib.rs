@@ -22,7 +22,7 @@
 //! send        the first half of a move: copies a container, freezes it, sends it; also takes checkpoints
 //! probe       asks containers whether they work
 //! checkpoint  the checkpoints' files: their format, and which of them this node keeps
-//! images      which container images this node keeps
+//! images      which container images this node keeps; pulls from registries, and pushes to them
 //! secrets     gives containers their secrets and configurations
 //! volumes     removes volumes, and keeps second copies of them
 //! names       answers containers that ask for names

@@ -25,6 +25,13 @@ pub mod search;
 pub mod status;
 pub mod tls;
 
+/// Shows only the host, so that no password reaches a log.
+impl std::fmt::Debug for v1::Registry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Registry").field("host", &self.host).finish_non_exhaustive()
+    }
+}
+
 /// The generated messages, clients and servers.
 pub mod v1 {
     #![allow(

@@ -3,6 +3,7 @@
 use dray_model::ids::NodeName;
 use dray_proto::connect::Whom;
 use dray_proto::tls::{Credentials, Peer};
+use dray_proto::v1::node_images_client::NodeImagesClient;
 use dray_proto::v1::peer_client::PeerClient;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,6 +33,18 @@ impl Agents {
     /// The certificates can't be used.
     pub fn of(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
         self.channel(node, address).map(peer)
+    }
+
+    /// A client for the images of a node's agent.
+    ///
+    /// # Errors
+    /// The certificates can't be used.
+    pub fn images_of(
+        &self,
+        node: &NodeName,
+        address: SocketAddr,
+    ) -> Result<NodeImagesClient<Channel>, Status> {
+        Ok(NodeImagesClient::new(self.channel(node, address)?).max_decoding_message_size(MESSAGE_MAX))
     }
 
     /// The channel to a node's agent, which serves at an address.

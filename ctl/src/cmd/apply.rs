@@ -27,7 +27,8 @@ Examples:
   cat *.yaml | clusterctl apply -f -                     read standard input
   clusterctl apply -f compose.yaml --profile backup      run a Compose project (docs/compose.md)
 
-If one manifest is wrong, nothing is changed. `clusterctl explain` prints all fields of a manifest.";
+Images that the cluster lacks are pulled first. If one manifest is wrong, or an image can't be pulled,
+nothing is changed. `clusterctl explain` prints all fields of a manifest.";
 
 /// The arguments of `apply`.
 #[derive(Debug, Default, clap::Args)]
@@ -88,6 +89,10 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     let client = Client::new(connection)?;
     project::prepare(&client, &mut manifests, args.building(), out).await?;
     let Manifests { workloads: documents, secrets, project } = manifests;
+    // The images come first, because the check looks into them.
+    if !args.dry_run {
+        pull(&client, &documents, out).await?;
+    }
     let mut responses = Vec::new();
     // One document alone is checked and applied by the same request.
     if args.dry_run || documents.len() + secrets.len() > 1 {
@@ -178,6 +183,30 @@ async fn check(
         }
     }
     if found.is_empty() { Ok(responses) } else { Err(Problems(found).into()) }
+}
+
+/// Has the cluster pull the images of all containers, before anything is applied.
+async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow::Result<()> {
+    let mut done = Vec::new();
+    for document in documents {
+        for (i, container) in document.manifest.spec.0.template.containers.iter().enumerate() {
+            let wanted @ (image, policy) = (&container.image, container.pull_policy);
+            if done.contains(&wanted) {
+                continue;
+            }
+            let field = format!("spec.template.containers[{i}].image");
+            match super::image::ensure(client, image, policy, out).await {
+                Ok(()) => done.push(wanted),
+                Err(error) if matches!(error.downcast_ref(), Some(CallError::NoAnswer { .. })) => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    return Err(Problems(vec![document.problem(&field, &format!("{error:#}"))]).into());
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Stores the secrets and configurations. They come before the workloads that use them.

@@ -1,6 +1,12 @@
-//! `image`: imports, lists and deletes images.
+//! `image`: all commands about images. This file imports, lists, tags and deletes them.
 
 pub(crate) mod build;
+mod export;
+mod inspect;
+mod prune;
+mod remote;
+
+pub(crate) use remote::ensure;
 
 use super::delete::{self, How};
 use super::style;
@@ -14,7 +20,7 @@ use anyhow::Context;
 use clap::Subcommand;
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::import_image_request::Message;
-use dray_proto::v1::{Image, ImportImageRequest, ImportStart};
+use dray_proto::v1::{CopyImageRequest, Image, ImportImageRequest, ImportStart};
 use futures::{Stream, StreamExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -41,6 +47,20 @@ Examples:
   clusterctl image list
   clusterctl image list -o wide";
 
+const TAG_EXAMPLES: &str = "\
+Examples:
+  clusterctl image tag shop:2 registry.example.com/shop:stable";
+
+const INSPECT_EXAMPLES: &str = "\
+Examples:
+  clusterctl image inspect redis:7
+  clusterctl image inspect redis:7 -o json      with the whole manifest and configuration";
+
+const HISTORY_EXAMPLES: &str = "\
+Examples:
+  clusterctl image history redis:7
+  clusterctl image history redis:7 -o wide      with the whole commands";
+
 const DELETE_EXAMPLES: &str = "\
 Examples:
   clusterctl image delete redis:7
@@ -54,6 +74,34 @@ nothing uses it any more.";
 enum Command {
     /// Build an image from a Dockerfile, and give it to the cluster
     Build(build::Args),
+    /// Pull images from their registries
+    Pull(remote::PullArgs),
+    /// Send an image from the cluster to a registry, or from this machine to the cluster
+    Push(remote::PushArgs),
+    /// Find images in a registry
+    Search(remote::SearchArgs),
+    /// Give an image one more name
+    #[command(after_help = TAG_EXAMPLES)]
+    Tag {
+        /// The image
+        source: String,
+        /// The new name
+        target: String,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t)]
+        output: Format,
+    },
+    /// Show how an image's containers are run
+    #[command(after_help = INSPECT_EXAMPLES)]
+    Inspect(inspect::Args),
+    /// Show an image's layers, and the steps that made them
+    #[command(after_help = HISTORY_EXAMPLES)]
+    History(inspect::Args),
+    /// Delete all images that nothing uses
+    Prune(prune::Args),
+    /// Write an image to an archive
+    #[command(visible_alias = "save")]
+    Export(export::Args),
     /// Import an image from an archive
     #[command(after_help = IMPORT_EXAMPLES)]
     Import {
@@ -90,6 +138,19 @@ enum Command {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Build(args) => build::run(args, client, out).await?,
+        Command::Pull(args) => remote::pull(args, client, out).await?,
+        Command::Push(args) => remote::push(args, client, out).await?,
+        Command::Search(args) => remote::search(args, client, out).await?,
+        Command::Inspect(args) => inspect::inspect(args, client, out).await?,
+        Command::History(args) => inspect::history(args, client, out).await?,
+        Command::Prune(args) => prune::run(args, client, out).await?,
+        Command::Export(args) => return export::run(args, client, out).await,
+        Command::Tag { source, target, output } => {
+            let request = CopyImageRequest { source: source.clone(), target: target.clone() };
+            let image =
+                client.call(async |channel| ImagesClient::new(channel).tag(request.clone()).await).await?;
+            report(out, vec![image], "tagged", *output)?;
+        }
         Command::Import { file, name, output } => {
             let images = import(client, file, name, out).await?;
             report(out, images, "imported", *output)?;

@@ -33,6 +33,7 @@ pub(crate) mod port_forward;
 mod project;
 pub(crate) mod proxy;
 pub(crate) mod rebalance;
+pub(crate) mod registry;
 pub(crate) mod rename;
 pub(crate) mod restart;
 pub(crate) mod rollout;
@@ -96,6 +97,7 @@ pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
         Command::Drain(args) => drain::run(&args, &Client::new(connection)?, out).await,
         Command::Rebalance(args) => rebalance::run(&args, &Client::new(connection)?, out).await,
         Command::Image(args) => image::run(&args, &Client::new(connection)?, out).await,
+        Command::Registry(args) => registry::run(&args, &Client::new(connection)?, out).await,
         Command::Volume(args) => volume::run(&args, &Client::new(connection)?, out).await,
         Command::Secret(args) => secret::run(Secret, &args, &Client::new(connection)?, out).await,
         Command::Config(args) => secret::run(Config, &args, &Client::new(connection)?, out).await,

@@ -3,9 +3,11 @@
 use super::waiting::{Wanted, until_ready};
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
+use crate::object::{self, Kind, Object};
 use crate::output::Out;
-use dray_proto::v1::RestartWorkloadRequest;
+use dray_model::image::PullPolicy;
 use dray_proto::v1::workloads_client::WorkloadsClient;
+use dray_proto::v1::{self as wire, RestartWorkloadRequest};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -35,6 +37,9 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "restarted")? {
+        if !args.dry_run {
+            pull(client, name, out).await?;
+        }
         let request = RestartWorkloadRequest {
             name: name.clone(),
             etag: String::new(),
@@ -50,4 +55,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         until_ready(client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Pulls those images of a workload that have `pullPolicy: always`.
+async fn pull(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<()> {
+    let Object::Workload(workload) = object::get(client, Kind::Workload, name).await? else { return Ok(()) };
+    let template = workload.spec.and_then(|spec| spec.template).unwrap_or_default();
+    for container in template.containers.iter().filter(|c| c.pull_policy() == wire::PullPolicy::Always) {
+        super::image::ensure(client, &container.image, PullPolicy::Always, out).await?;
+    }
+    Ok(())
 }

@@ -12,6 +12,7 @@ use crate::output::Out;
 use crate::output::progress::Waiting;
 use crate::watch::{Change, Watch};
 use anyhow::Context;
+use dray_model::image::PullPolicy;
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, ApplyWorkloadRequest, RestartMode, Task, TaskPhase, WorkloadKind};
@@ -71,6 +72,9 @@ pub(crate) struct Args {
     /// Run the command as this user of the image, or as this user and group: www-data, 1000, 1000:1000
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
+    /// When to pull the image: missing, always or never
+    #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = pull_policy)]
+    pull: PullPolicy,
     /// Run this program instead of the image's
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
@@ -110,6 +114,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         request_id: request_id(),
         ..Default::default()
     };
+    super::image::ensure(client, &args.image, args.pull, out).await?;
     let apply = async |channel| WorkloadsClient::new(channel).apply(request.clone()).await;
     let applied = match client.call(apply).await {
         Err(refusal) if refusal.code() == Some(tonic::Code::InvalidArgument) => {
@@ -220,6 +225,15 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         job: Some(wire::JobPolicy { keep_for_ms: Some(kept), ..Default::default() }),
         ..Default::default()
     })
+}
+
+fn pull_policy(text: &str) -> Result<PullPolicy, &'static str> {
+    match text {
+        "missing" | "ifMissing" => Ok(PullPolicy::IfMissing),
+        "always" => Ok(PullPolicy::Always),
+        "never" => Ok(PullPolicy::Never),
+        _ => Err("write missing, always or never"),
+    }
 }
 
 fn host_path(text: &str) -> Result<wire::HostPath, String> {

@@ -4,7 +4,7 @@ use super::{Answer, ApiObject, Cells, Facts};
 use crate::client::ANSWER_BYTES;
 use crate::output::describe::{fields, when};
 use crate::output::text::{age, bytes, rfc3339};
-use dray_model::image::name;
+use dray_model::image::{name, normalised};
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::{self as wire, DeleteImageRequest, ListRequest};
 use serde::Serialize;
@@ -50,7 +50,11 @@ impl ApiObject for wire::Image {
 
     fn cells(&self, now_ms: u64) -> Cells {
         let digest = self.digest.strip_prefix("sha256:").unwrap_or(&self.digest);
-        let former = if name(&self.reference) == self.reference { "" } else { " (former)" };
+        let former = match name(&self.reference) {
+            name if name == self.reference => "",
+            name if name == normalised(name) => " (former)",
+            _without_tag => " (by digest)",
+        };
         let narrow = vec![
             format!("{}{former}", name(&self.reference)),
             digest.chars().take(12).collect(),

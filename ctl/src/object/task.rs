@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::error::CallError;
 use crate::output::describe::{fields, section, when};
 use crate::output::table::{pairs, plain};
-use crate::output::text::{age, rfc3339};
+use crate::output::text::{age, bytes, rfc3339};
 use crate::output::word::{self, title};
 use dray_model::image::name;
 use dray_model::spec::Labels;
@@ -34,6 +34,9 @@ impl ApiObject for wire::Task {
             slot: self.slot,
             labels: &self.labels,
             image: &self.image,
+            pulling: self
+                .image_progress
+                .map(|now| PullingView { done_bytes: now.done_bytes, total_bytes: now.total_bytes }),
             revision: self.revision,
             epoch: self.epoch,
             ip: &self.ip,
@@ -182,6 +185,12 @@ pub(crate) fn status(task: &wire::Task) -> String {
     if let Some(init) = task.containers.iter().find(|container| container.init && container.running) {
         status.push_str(&format!(",init({})", init.name));
     }
+    if let Some(wire::ImageProgress { done_bytes, total_bytes }) = task.image_progress {
+        status.push_str(",pulling");
+        if let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes) {
+            status.push_str(&format!("({percent}% of {})", bytes(total_bytes)));
+        }
+    }
     if !task.migration.is_empty() {
         status.push_str(&format!(",moving({})", task.migration));
     }
@@ -214,6 +223,14 @@ pub(crate) fn is_ready(task: &wire::Task) -> bool {
     task.phase() == TaskPhase::Running && !task.unready
 }
 
+/// How much has arrived of the image that a task waits for.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PullingView {
+    done_bytes: u64,
+    total_bytes: u64,
+}
+
 /// What `-o json` and `-o yaml` show of a task.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -224,6 +241,8 @@ struct TaskView<'a> {
     #[serde(skip_serializing_if = "Labels::is_empty")]
     labels: &'a Labels,
     image: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pulling: Option<PullingView>,
     revision: u64,
     epoch: u64,
     ip: &'a str,

@@ -1,4 +1,4 @@
-//! Sends an image to another node: an OCI layout tar of one image, its documents first.
+//! Writes an image for another node, or for another program: an OCI layout tar of one image, its documents first.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -8,10 +8,19 @@ use serde_json::json;
 use crate::digest::Digest;
 use crate::image::{Blob, Image};
 use crate::import::REF_NAME;
+use crate::manifest::OCI_MANIFEST;
 use crate::reference::Reference;
 use crate::store::ImageStore;
 
 const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
+
+/// Docker's media types, and those of OCI for the same content.
+const MEDIA_TYPES: [(&str, &str); 4] = [
+    ("application/vnd.docker.distribution.manifest.v2+json", OCI_MANIFEST),
+    ("application/vnd.docker.container.image.v1+json", "application/vnd.oci.image.config.v1+json"),
+    ("application/vnd.docker.image.rootfs.diff.tar.gzip", "application/vnd.oci.image.layer.v1.tar+gzip"),
+    ("application/vnd.docker.image.rootfs.diff.tar", "application/vnd.oci.image.layer.v1.tar"),
+];
 
 /// Why an image could not be sent.
 #[derive(Debug, thiserror::Error)]
@@ -60,10 +69,32 @@ impl ImageStore {
                 .map_err(|cause| failed(name, cause))?;
         }
         for blob in std::iter::once(&manifest).chain(image.blobs()) {
-            let name = format!("blobs/sha256/{}", blob.digest.hex());
+            let name = path(blob);
             self.append_blob(&mut archive, &name, blob).map_err(|cause| failed(&name, cause))?;
         }
         archive.into_inner().and_then(|mut writer| writer.flush()).map_err(|cause| failed("the end", cause))
+    }
+
+    /// Writes the image for other programs: an OCI layout tar that also has the table of contents of `docker save`. A manifest
+    /// in Docker's format is converted, because podman and skopeo refuse it in a layout. That changes its digest.
+    pub fn save(&self, image: &Image, reference: &Reference, writer: impl Write) -> io::Result<()> {
+        let _shared = self.share()?;
+        let text = std::fs::read_to_string(self.blob_path(image.own_manifest()))?;
+        let text = MEDIA_TYPES.iter().fold(text, |text, (docker, oci)| text.replace(docker, oci));
+        let manifest = Blob { digest: Digest::of(text.as_bytes()), size: text.len() as u64 };
+        let mut archive = tar::Builder::new(writer);
+        for (name, text) in [
+            ("oci-layout", LAYOUT.to_owned()),
+            ("index.json", index(&manifest, reference)),
+            ("manifest.json", docker_contents(image, reference)),
+            (&path(&manifest), text),
+        ] {
+            append(&mut archive, name, text.len() as u64, text.as_bytes())?;
+        }
+        for blob in image.blobs().filter(|blob| blob.digest != *image.own_manifest()) {
+            self.append_blob(&mut archive, &path(blob), blob)?;
+        }
+        archive.into_inner()?.flush()
     }
 
     fn manifest_blob(&self, image: &Image) -> io::Result<Blob> {
@@ -77,12 +108,22 @@ impl ImageStore {
     }
 }
 
+fn path(blob: &Blob) -> String {
+    format!("blobs/sha256/{}", blob.digest.hex())
+}
+
+fn docker_contents(image: &Image, reference: &Reference) -> String {
+    let tags = Vec::from_iter(reference.tag().map(|_| reference.short()));
+    let layers: Vec<_> = image.layers.iter().map(|layer| path(&layer.blob)).collect();
+    json!([{ "Config": path(&image.config_blob), "RepoTags": tags, "Layers": layers }]).to_string()
+}
+
 fn index(manifest: &Blob, reference: &Reference) -> String {
     json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": [{
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
+            "mediaType": OCI_MANIFEST,
             "digest": manifest.digest,
             "size": manifest.size,
             "annotations": { REF_NAME: reference.short().to_string() },

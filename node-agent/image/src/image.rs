@@ -8,16 +8,19 @@ use oci_spec::image::{ImageConfiguration, ImageManifest};
 use crate::config::{ConfigError, ImageConfig};
 use crate::digest::{Digest, DigestError};
 use crate::healthcheck::Healthcheck;
+use crate::manifest::{Manifest, Platform, PlatformError};
 use crate::store::ImageStore;
 
 /// Manifests and configurations are small; more than this is an attack or a mistake.
-pub(crate) const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
+pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
 /// An image whose manifest, configuration and layer blobs are all in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// Digest of the manifest; the image's identity.
+    /// Digest of the manifest; the image's identity. An image that was pulled by the digest of an index has that digest here.
     pub manifest: Digest,
+    /// If `manifest` is an index: the manifest in it for this machine.
+    pub chosen: Option<Blob>,
     /// The processor it is built for, in the specification's words (`amd64`, `arm64`).
     pub architecture: String,
     /// The configuration blob.
@@ -91,6 +94,9 @@ pub enum ImageError {
         #[source]
         cause: ConfigError,
     },
+    /// An index has nothing for this machine.
+    #[error(transparent)]
+    Platform(#[from] PlatformError),
     /// Manifest and configuration disagree.
     #[error("manifest {digest} has {layers} layers, its configuration has {diff_ids}")]
     LayerCount {
@@ -119,7 +125,10 @@ impl Image {
         let mut document = |document, digest: &Digest| {
             read(digest).map_err(|cause| ImageError::Read { document, digest: digest.clone(), cause })
         };
-        let manifest: ImageManifest = parse("manifest", digest, &document("manifest", digest)?)?;
+        let named = document("manifest", digest)?;
+        let chosen = parse::<Manifest>("manifest", digest, &named)?.choose(&Platform::host())?;
+        let own = chosen.as_ref().map_or(Ok(named), |chosen| document("manifest", &chosen.digest))?;
+        let manifest: ImageManifest = parse("manifest", digest, &own)?;
         let config_blob = blob("manifest", digest, manifest.config())?;
         let bytes = document("configuration", &config_blob.digest)?;
         let configuration: ImageConfiguration = parse("configuration", &config_blob.digest, &bytes)?;
@@ -128,12 +137,17 @@ impl Image {
         let config = ImageConfig { healthcheck: Healthcheck::read(&bytes), ..config };
         let layers = pair_layers(digest, &manifest, &config_blob.digest, &configuration)?;
         let architecture = configuration.architecture().to_string();
-        Ok(Self { manifest: digest.clone(), architecture, config_blob, config, layers })
+        Ok(Self { manifest: digest.clone(), chosen, architecture, config_blob, config, layers })
+    }
+
+    /// The digest of the manifest that lists the image's layers.
+    pub fn own_manifest(&self) -> &Digest {
+        self.chosen.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
     }
 
     /// All blobs besides the manifest.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
-        std::iter::once(&self.config_blob).chain(self.layers.iter().map(|layer| &layer.blob))
+        self.chosen.iter().chain([&self.config_blob]).chain(self.layers.iter().map(|layer| &layer.blob))
     }
 
     /// Bytes of all blobs besides the manifest.

@@ -1,4 +1,4 @@
-//! The images of a node: a store in a directory, filled from archives, unpacked into overlay layers.
+//! The images of a node: a store in a directory, filled from archives or blob by blob, unpacked into overlay layers.
 //!
 //! Owns: verifying, storing and unpacking images, and sending them to another node. Must never: run anything, mount
 //! anything, or trust what an archive says about itself. Everything blocks; readers and writers are `std::io`.
@@ -15,6 +15,7 @@
 //! # }
 //! ```
 
+mod arrival;
 mod compression;
 mod config;
 mod digest;
@@ -25,12 +26,14 @@ mod gc;
 mod healthcheck;
 mod image;
 mod import;
+mod manifest;
 mod pax;
 mod reference;
 mod store;
 mod stream;
 mod unpack;
 
+pub use arrival::{Arrival, ArrivalError, Claim, Documents};
 pub use compression::Compression;
 pub use config::{ConfigError, ExposedPort, ImageConfig, PortProtocol};
 pub use digest::{Digest, DigestError};
@@ -38,8 +41,9 @@ pub use export::ExportError;
 pub use files::Files;
 pub use gc::{Collected, GarbageError};
 pub use healthcheck::Healthcheck;
-pub use image::{Blob, Image, ImageError, Layer};
+pub use image::{Blob, Image, ImageError, Layer, MAX_DOCUMENT_BYTES};
 pub use import::{Commit, ImportError, ImportOptions, Imported};
+pub use manifest::{Descriptor, Manifest, OCI_MANIFEST, Platform, PlatformError};
 pub use reference::{Reference, ReferenceError};
 pub use store::{ImageStore, StoreError};
 pub use unpack::{EntryError, LayerError, UnpackError, UnpackLimits};

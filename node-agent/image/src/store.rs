@@ -170,7 +170,8 @@ impl ImageStore {
         Lock::wait(&self.lock_path(), Sharing::Shared)
     }
 
-    pub(crate) fn blob_path(&self, digest: &Digest) -> PathBuf {
+    /// Where a blob is, if the store has it. The file must only be read.
+    pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.blobs_dir().join(digest.hex())
     }
 

@@ -17,7 +17,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
 
 /// How many bytes go into one message.
-const CHUNK_BYTES: usize = 256 << 10;
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 /// Sends an image as an archive with an OCI image layout.
 pub(super) fn fetch(images: &Images, request: FetchImageRequest) -> Result<Answers<ImageChunk>, Status> {
@@ -27,15 +27,22 @@ pub(super) fn fetch(images: &Images, request: FetchImageRequest) -> Result<Answe
     let machine = images.machine.clone();
     let image =
         machine.images.image(&digest).map_err(|_| Status::not_found(format!("no image {reference} here")))?;
+    Ok(chunks_of(move |writer| Ok(machine.images.export(&image, &reference, writer)?)))
+}
+
+/// Sends what a function writes on a thread of its own.
+pub(super) fn chunks_of(
+    write: impl FnOnce(&mut dyn Write) -> Result<()> + Send + 'static,
+) -> Answers<ImageChunk> {
     let (answers, stream) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
-        let writer = std::io::BufWriter::with_capacity(CHUNK_BYTES, Chunks { answers: answers.clone() });
-        if let Err(error) = machine.images.export(&image, &reference, writer) {
+        let mut writer = std::io::BufWriter::with_capacity(CHUNK_BYTES, Chunks { answers: answers.clone() });
+        if let Err(error) = write(&mut writer) {
             // If the receiver is gone, it needs no error.
-            let _ = answers.blocking_send(Err(failed(&error.into())));
+            let _ = answers.blocking_send(Err(failed(&error)));
         }
     });
-    Ok(ReceiverStream::new(stream))
+    ReceiverStream::new(stream)
 }
 
 /// Turns everything that is written to it into messages.

@@ -1,4 +1,4 @@
-//! Serves other agents and the schedulers. This file and [`containers`] list everything that they may ask, and who may ask it.
+//! Serves other agents and the schedulers. This file, [`containers`] and [`node_images`] list everything that they may ask, and who may ask it.
 
 mod checkpoint;
 mod chosen;
@@ -8,6 +8,7 @@ mod exec;
 mod forward;
 mod image;
 mod logs;
+mod node_images;
 mod offer;
 mod preflight;
 
@@ -27,6 +28,7 @@ use dray_model::NodeName;
 use dray_model::ids::InstanceId;
 use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::containers_server::ContainersServer;
+use dray_proto::v1::node_images_server::NodeImagesServer;
 use dray_proto::v1::peer_server::{Peer, PeerServer};
 use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
 use dray_proto::v1::{
@@ -76,6 +78,7 @@ pub(crate) async fn serve(agent: Agent) -> Result<()> {
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(service)
+        .add_service(NodeImagesServer::new(agent.clone()))
         .add_service(ContainersServer::new(agent))
         .serve(listen)
         .await

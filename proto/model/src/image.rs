@@ -8,6 +8,12 @@ use crate::ids::NodeName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The registry of images whose names begin with no host.
+pub const DOCKER_HUB: &str = "docker.io";
+
+/// The name of the settings that count for all registries. No host has this name.
+pub const DEFAULT_REGISTRY: &str = "default";
+
 /// An image and where it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
@@ -66,4 +72,52 @@ pub fn normalised(reference: &str) -> String {
     // A colon before the last slash belongs to a host's port.
     let last = short.rsplit('/').next().unwrap_or_default();
     if last.contains([':', '@']) { short.to_owned() } else { format!("{short}:latest") }
+}
+
+/// Whether the first part of an image's name is a registry's host: it has a dot or a port, or it is `localhost`.
+pub fn is_host(text: &str) -> bool {
+    let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
+    let is_label =
+        |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    host.split('.').all(is_label)
+        && port.map_or(host.contains('.') || host == "localhost", |port| port.parse::<u16>().is_ok())
+}
+
+/// The name under which a registry's settings are stored, however its host is written.
+pub fn registry_name(host: &str) -> String {
+    let host = host.to_ascii_lowercase();
+    match host.strip_suffix(":443").filter(|host| is_host(host)).unwrap_or(&host) {
+        "index.docker.io" | "registry-1.docker.io" => DOCKER_HUB.into(),
+        host => host.into(),
+    }
+}
+
+/// The registry that a name begins with, or Docker Hub, and the rest of the name.
+pub fn split_host(name: &str) -> (String, String) {
+    let (host, rest) = name.split_once('/').filter(|(host, _)| is_host(host)).unwrap_or((DOCKER_HUB, name));
+    (registry_name(host), rest.into())
+}
+
+/// An image's registry, and the name of its repository there.
+pub fn repository(reference: &str) -> (String, String) {
+    let (host, rest) = split_host(reference);
+    let path = rest.split([':', '@']).next().unwrap_or_default();
+    let owner = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
+    (host, format!("{owner}{path}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_reference_names_a_registry_and_a_repository() {
+        for (reference, host, name) in [
+            ("redis:7.2", "docker.io", "library/redis"),
+            ("alice/shop@sha256:ab", "docker.io", "alice/shop"),
+            ("index.docker.io/redis", "docker.io", "library/redis"),
+            ("GHCR.io:443/a/b/c:1@sha256:ab", "ghcr.io", "a/b/c"),
+            ("host:5000/shop:2", "host:5000", "shop"),
+        ] {
+            assert_eq!(super::repository(reference), (host.into(), name.into()));
+        }
+    }
 }

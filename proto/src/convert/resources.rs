@@ -72,6 +72,7 @@ impl From<Task> for wire::Task {
             pause_wanted: task.paused,
             paused: task.observed.paused,
             seated: false,
+            image_progress: None,
             restore: task.restore.map(String::from).unwrap_or_default(),
             suspended: task.suspended.map(String::from).unwrap_or_default(),
             unready: task.observed.unready,

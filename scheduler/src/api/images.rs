@@ -1,22 +1,31 @@
 //! The service `Images`. An archive goes through to one node; the cluster
 //! learns of the image from the proposal that follows.
 
-use super::error::{missing, relayed};
+use super::error::{missing, of_refusal, relayed};
 use super::{Api, WriteOptions, stream};
+use crate::clock::now_ms;
 use dray_model::Liveness;
 use dray_model::ids::NodeName;
-use dray_model::image::normalised;
+use dray_model::image::{PullPolicy, normalised};
+use dray_model::spec::Template;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
-use scheduler_core::{Op, State};
+use scheduler_core::{Command, Op, Refusal, State, apply};
 use std::cmp::Reverse;
 use std::net::SocketAddr;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use wire::images_server::Images;
 use wire::import_image_request::Message::Start;
+use wire::node_images_client::NodeImagesClient;
+
+/// A node, and a client for its images.
+pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
 
 #[tonic::async_trait]
 impl Images for Api {
+    type ExportStream = stream::Boxed<wire::ImageChunk>;
+
     async fn import(
         &self,
         request: Request<Streaming<wire::ImportImageRequest>>,
@@ -54,6 +63,31 @@ impl Images for Api {
         Ok(Response::new(list.await?))
     }
 
+    async fn tag(&self, request: Request<wire::CopyImageRequest>) -> Result<Response<wire::Image>, Status> {
+        let (image, (node, mut agent)) = self.holder(&request.get_ref().source).await?;
+        let answer =
+            agent.tag(wire::Image { reference: normalised(&request.get_ref().target), ..image }).await;
+        let tagged = answer.map_err(|status| unable(&status, &node))?.into_inner();
+        self.announce(node, tagged).await.map(Response::new)
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<wire::GetRequest>,
+    ) -> Result<Response<wire::ImageDocuments>, Status> {
+        let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
+        Ok(Response::new(agent.inspect(image).await.map_err(|status| unable(&status, &node))?.into_inner()))
+    }
+
+    async fn export(
+        &self,
+        request: Request<wire::GetRequest>,
+    ) -> Result<Response<Self::ExportStream>, Status> {
+        let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
+        let chunks = agent.export(image).await.map_err(|status| unable(&status, &node))?.into_inner();
+        Ok(Response::new(stream::relay(chunks, node.to_string())))
+    }
+
     async fn delete(
         &self,
         request: Request<wire::DeleteImageRequest>,
@@ -71,6 +105,22 @@ impl Images for Api {
 }
 
 impl Api {
+    /// An image, and a ready node that has it.
+    pub(super) async fn holder(&self, reference: &str) -> Result<(wire::Image, ImageAgent), Status> {
+        let reference = normalised(reference);
+        let find = |state: &State| {
+            let unknown = || of_refusal(Refusal::UnknownImage { reference: reference.clone() });
+            let image = state.image(&reference).ok_or_else(unknown)?;
+            let mut holders = image.holders.iter().filter_map(|name| state.node(name));
+            let away =
+                || with_reason(Code::Unavailable, "NoNode", format!("no node that has {reference} is ready"));
+            let node = holders.find(|node| node.liveness == Liveness::Ready).ok_or_else(away)?;
+            Ok::<_, Status>((image.clone().into(), node.name.clone(), node.about.peer_address))
+        };
+        let (image, node, address) = self.read(find).await??;
+        Ok((image, (node.clone(), self.agents.images_of(&node, address)?)))
+    }
+
     /// Tells the cluster that a node has the image that a user imported.
     pub(super) async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
         let op = Op::ImportImage {
@@ -83,6 +133,33 @@ impl Api {
         let known = self.write(op, options, |state, _| state.images().get(&image.reference).cloned());
         Ok(known.await?.map_or(image, Into::into))
     }
+}
+
+/// An agent's error as our own.
+pub(super) fn unable(status: &Status, node: &NodeName) -> Status {
+    let old = || {
+        Status::failed_precondition(format!("the agent of {node} is too old for this: upgrade Dray there"))
+    };
+    if status.code() == Code::Unimplemented { old() } else { relayed(status, node.as_str()) }
+}
+
+/// Has a copy of the state believe in the images that `apply` would pull, because a dry run pulls nothing. Returns a warning for
+/// each of them.
+pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let Some((node, _)) = receiver(state) else { return warnings };
+    for container in template.containers.iter().filter(|container| container.pull_policy != PullPolicy::Never)
+    {
+        let reference = container.image.clone();
+        if state.image(&reference).is_none() {
+            warnings
+                .push(format!("image {reference} would be pulled; a dry run doesn't ask whether it exists"));
+            let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
+            let op = Op::ImportImage { node: node.clone(), reference, digest, size_bytes: 0 };
+            apply(state, state.applied() + 1, &Command::new(now_ms(), op));
+        }
+    }
+    warnings
 }
 
 /// The ready node with the most free memory; of equals, the first.

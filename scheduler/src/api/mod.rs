@@ -10,10 +10,12 @@ mod checkpoints;
 mod cluster;
 mod containers;
 pub mod error;
+mod fetching;
 mod images;
 mod migrations;
 mod nodes;
 mod preflight;
+mod registries;
 mod secrets;
 pub mod select;
 mod startable;
@@ -41,6 +43,7 @@ use wire::images_server::ImagesServer;
 use wire::migrations_server::MigrationsServer;
 use wire::node_secrets_server::NodeSecretsServer;
 use wire::nodes_server::NodesServer;
+use wire::registries_server::RegistriesServer;
 use wire::secrets_server::SecretsServer;
 use wire::tasks_server::TasksServer;
 use wire::volumes_server::VolumesServer;
@@ -72,7 +75,7 @@ impl Api {
             )+};
         }
         add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
-        add!(ClusterServer, ContainersServer, VolumesServer, SecretsServer);
+        add!(ClusterServer, ContainersServer, VolumesServer, RegistriesServer, SecretsServer);
         routes.add_service(NodeSecretsServer::new(self.clone()));
     }
 

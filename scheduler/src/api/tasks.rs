@@ -33,7 +33,8 @@ impl Tasks for Api {
         let render = |state: &State| {
             state.task(&task).map(|found| render_task(state, found, &mut Reasons::new(state)))
         };
-        let found = self.read(render).await?;
+        let mut found = self.read(render).await?;
+        self.add_image_progress(found.as_mut_slice()).await;
         Ok(Response::new(found.ok_or_else(|| of_refusal(Refusal::UnknownTask { task }))?))
     }
 
@@ -49,7 +50,9 @@ impl Tasks for Api {
             let tasks = selected.map(|task| render_task(state, task, &mut reasons)).collect();
             wire::ListTasksResponse { tasks, index: state.applied() }
         });
-        Ok(Response::new(list.await?))
+        let mut list = list.await?;
+        self.add_image_progress(&mut list.tasks).await;
+        Ok(Response::new(list))
     }
 
     async fn watch(
@@ -183,10 +186,16 @@ impl Watched for WatchedTasks {
 /// A task with its workload's labels and image, and why it isn't running.
 pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reasons<'a>) -> wire::Task {
     let image = state.template(&task.id.workload, task.revision).map(|t| t.container().image.clone());
+    let awaited = super::fetching::awaited(state, task);
+    let message = match (reasons.of(task), awaited) {
+        (none, Some(image)) if none.is_empty() => format!("waits for image {}", image.reference),
+        (message, _) => message,
+    };
     wire::Task {
         labels: labels_of(state, &task.id.workload),
         image: image.unwrap_or_default(),
-        message: reasons.of(task),
+        message,
+        image_progress: awaited.map(|_| wire::ImageProgress::default()),
         seated: state.is_seated(task),
         containers: render_containers(state, task),
         ..task.clone().into()

@@ -31,6 +31,7 @@ impl Workloads for Api {
         let spec = checked_workload(&request.name, &request.labels, request.spec)?;
         let name: WorkloadName = parsed(&request.name, "metadata.name")?;
         let of_images = self.check_startable(&name, &spec.template).await?;
+        let template = spec.template.clone();
         let op = Op::ApplyWorkload {
             name: name.clone(),
             labels: request.labels,
@@ -54,7 +55,10 @@ impl Workloads for Api {
                 &secret.keys,
             );
         }
-        rehearse(state, op, answer)
+        let pulls = super::images::assume_pulled(&mut state, &template);
+        let mut response = rehearse(state, op, answer)?;
+        response.get_mut().warnings.extend(pulls);
+        Ok(response)
     }
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Workload>, Status> {

@@ -26,6 +26,7 @@ pub mod manifest;
 pub mod postgres;
 mod privacy;
 pub mod process;
+pub mod registry;
 pub mod soak;
 pub mod speed;
 pub mod stage;

@@ -2,13 +2,17 @@
 //!
 //! Archives on their way are files without a name, so nothing is left of them after Ctrl-C.
 
+use super::inspect::Documents;
 use crate::client::Client;
+use crate::object::{self, Kind};
 use crate::output::{Format, Out};
 use anyhow::{Context, ensure};
+use dray_model::image::normalised;
 use dray_proto::v1::Image;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsRawFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::process::Command;
 
@@ -17,7 +21,8 @@ Examples:
   clusterctl image build -t shop:2 .
   clusterctl image build -t shop:2 -f deploy/Dockerfile --target release --build-arg VERSION=2 .
 
-buildah must be installed on this machine. No registry is needed: the image goes straight to the cluster.";
+buildah must be installed on this machine. No registry is needed: the image goes straight to the
+cluster. FROM takes an image from the cluster if it is there; buildah pulls the others.";
 
 /// The arguments of `image build`.
 #[derive(Debug, clap::Args)]
@@ -63,6 +68,14 @@ pub(crate) struct Build {
     pub(crate) options: Vec<String>,
 }
 
+/// An image of the cluster on which a Dockerfile builds.
+struct Base {
+    /// The name as the Dockerfile writes it.
+    name: String,
+    archive: Nameless,
+    has_full_history: bool,
+}
+
 /// Runs `image build`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let context = args.context.canonicalize().with_context(|| format!("open {}", args.context.display()))?;
@@ -82,18 +95,79 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 /// Builds an image and gives it to the cluster. What buildah prints goes to standard error.
 pub(crate) async fn build(client: &Client, build: &Build, out: &mut Out) -> anyhow::Result<Image> {
     let dockerfile = build.find_dockerfile()?;
+    let bases = bases(client, &dockerfile, out).await?;
+    // The name may mean another image to buildah, for instance if two builds run at once.
+    let id = Nameless::new()?;
     let mut buildah = Command::new("buildah");
     // The OCI format would drop HEALTHCHECK and SHELL.
     buildah.args(["build", "--format", "docker", "--tag", &build.name]);
-    buildah.arg("--file").arg(dockerfile);
+    buildah.arg("--file").arg(dockerfile).arg("--iidfile").arg(id.path());
     buildah.args(build.args.iter().map(|arg| format!("--build-arg={arg}")));
     buildah.args(build.target.iter().map(|target| format!("--target={target}")));
+    buildah.args(bases.iter().map(|Base { name, archive, .. }| {
+        format!("--build-context={name}=container-image://docker-archive:{}", archive.path().display())
+    }));
+    // Layers of earlier builds are used again. buildah fails at that if a base lacks a part of its history.
+    buildah.arg(format!("--layers={}", bases.iter().all(|base| base.has_full_history)));
     buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
     let status = buildah.stdin(Stdio::null()).stdout(std::io::stderr()).status().await;
     let status = status.context("run buildah, which builds images (on Debian: apt-get install buildah)")?;
     ensure!(status.success(), "build image {}: buildah has failed, and says why above", build.name);
-    let archive = saved_by_buildah(&build.name).await?;
+    let id = std::fs::read_to_string(id.path()).context("read the id of the built image")?;
+    let archive = saved_by_buildah(id.trim().trim_start_matches("sha256:")).await?;
     send(client, &archive, &build.name, out).await
+}
+
+/// Gives the cluster an image that buildah, podman or Docker has on this machine.
+pub(super) async fn send_local(
+    client: &Client,
+    source: &str,
+    name: &str,
+    out: &Out,
+) -> anyhow::Result<Image> {
+    let mut failures = String::new();
+    for program in ["buildah", "podman", "docker"] {
+        let saved = match program {
+            "buildah" => saved_by_buildah(source).await,
+            _ => saved_by(program, &["save", source]).await,
+        };
+        match saved {
+            Ok(archive) => return send(client, &archive, name, out).await,
+            Err(error) => failures.push_str(&format!("\n  {error:#}")),
+        }
+    }
+    anyhow::bail!(
+        "this machine has no image {source}; to push to Docker Hub, name the target docker.io/USER/NAME{failures}"
+    )
+}
+
+/// Fetches those images after a Dockerfile's FROM that the cluster has.
+async fn bases(client: &Client, dockerfile: &Path, out: &Out) -> anyhow::Result<Vec<Base>> {
+    let text = std::fs::read(dockerfile).with_context(|| format!("read {}", dockerfile.display()))?;
+    let known = object::list(client, Kind::Image, "").await?;
+    let mut bases = Vec::new();
+    for name in base_names(&String::from_utf8_lossy(&text)) {
+        if known.iter().any(|image| image.name() == normalised(name)) {
+            let archive = Nameless::new()?;
+            super::export::write(client, name, &archive.0, out).await?;
+            let has_full_history = Documents::get(client, name).await?.has_full_history();
+            bases.push(Base { name: name.into(), archive, has_full_history });
+        }
+    }
+    Ok(bases)
+}
+
+/// The words after FROM that name no stage. A build context with a stage's name would replace that stage.
+fn base_names(dockerfile: &str) -> BTreeSet<&str> {
+    let (mut names, mut stages) = (BTreeSet::new(), BTreeSet::from(["scratch"]));
+    for line in dockerfile.lines() {
+        let mut words = line.split_whitespace().filter(|word| !word.starts_with("--"));
+        if words.next().is_some_and(|first| first.eq_ignore_ascii_case("from")) {
+            names.extend(words.next());
+            stages.extend(words.nth(1));
+        }
+    }
+    &names - &stages
 }
 
 impl Build {
@@ -141,5 +215,15 @@ impl Nameless {
     /// The path by which this process and its children open the file.
     fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn stages_are_no_bases() {
+        let text =
+            "from --platform=linux/amd64 rust:1 AS app\nRUN make\nFROM app\nFROM scratch\n  FROM busybox:1\n";
+        assert_eq!(super::base_names(text), ["busybox:1", "rust:1"].into());
     }
 }

@@ -228,7 +228,7 @@ fn oci_digest(digest: &Digest) -> Result<oci_spec::image::Digest, ImportError> {
 }
 
 /// This machine's architecture in the specification's words.
-fn host_architecture() -> &'static str {
+pub(crate) fn host_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

@@ -15,7 +15,7 @@ mod stack;
 mod tree;
 
 use std::fs::File;
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::syncfs;
@@ -129,6 +129,16 @@ impl ImageStore {
     }
 
     fn ensure_layer(&self, layer: &Layer, limits: &UnpackLimits) -> Result<PathBuf, LayerError> {
+        self.ensure_layer_from(layer, limits, || File::open(self.blob_path(&layer.blob.digest)))
+    }
+
+    /// Unpacks a layer from the blob that `open` gives, unless the layer is unpacked already.
+    pub(crate) fn ensure_layer_from<R: Read>(
+        &self,
+        layer: &Layer,
+        limits: &UnpackLimits,
+        open: impl FnOnce() -> io::Result<R>,
+    ) -> Result<PathBuf, LayerError> {
         let path = self.layer_path(&layer.diff_id);
         if path.is_dir() {
             return Ok(path);
@@ -137,20 +147,26 @@ impl ImageStore {
         let lock = self.tmp_dir().join(format!("{}.lock", layer.diff_id.hex()));
         let _alone = Lock::wait(&lock, Sharing::Exclusive).map_err(LayerError::Begin)?;
         if !path.is_dir() {
-            self.unpack_layer(layer, limits, &path)?;
+            self.unpack_layer(layer, open().map_err(LayerError::Archive)?, limits, &path)?;
         }
         Ok(path)
     }
 
-    fn unpack_layer(&self, layer: &Layer, limits: &UnpackLimits, path: &Path) -> Result<(), LayerError> {
+    fn unpack_layer(
+        &self,
+        layer: &Layer,
+        blob: impl Read,
+        limits: &UnpackLimits,
+        path: &Path,
+    ) -> Result<(), LayerError> {
         let dir = TempDir::with_prefix_in("layer-", self.tmp_dir()).map_err(LayerError::Begin)?;
         let root = dir.path().join("root");
         std::fs::create_dir(&root).map_err(LayerError::Begin)?;
-        let blob = File::open(self.blob_path(&layer.blob.digest)).map_err(LayerError::Archive)?;
         let plain =
             Decompressed::new(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
         let mut hashing = Hashing::new(Limited::new(plain, limits.max_bytes));
-        layer::unpack(&mut hashing, &root, limits)?;
+        // Decompressing and hashing are faster in large pieces than in those that a tar is read in.
+        layer::unpack(BufReader::with_capacity(READ_BUFFER, &mut hashing), &root, limits)?;
         let (actual, _) = hashing.finish();
         if actual != layer.diff_id {
             return Err(LayerError::DiffId { expected: layer.diff_id.clone(), actual });

@@ -21,6 +21,7 @@ mod postcopy;
 mod postgres;
 mod precopy;
 mod recovery;
+mod registries;
 mod secrets;
 mod several;
 mod soak;

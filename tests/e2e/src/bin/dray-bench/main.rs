@@ -13,6 +13,7 @@ mod image;
 mod migrations;
 mod network;
 mod peers;
+mod pulls;
 mod replicas;
 mod report;
 mod resets;
@@ -42,7 +43,7 @@ struct Arguments {
     #[arg(long, default_value_t = 180)]
     budget: u64,
     /// Only what has this in its name: a migration as 1GiB.50MBps.1gbit, tracked,
-    /// resets, containers, replicas, copies, network, scale or peers
+    /// resets, containers, replicas, copies, network, pulls, scale or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// How many containers, one after the other
@@ -51,6 +52,12 @@ struct Arguments {
     /// How many replicas at once
     #[arg(long, default_value_t = 50)]
     replicas: u32,
+    /// Megabytes of the image that is pulled; it has 40 files for each
+    #[arg(long, default_value_t = 500)]
+    image_mb: usize,
+    /// How many nodes get that image at once
+    #[arg(long, default_value_t = 10)]
+    image_nodes: u8,
     /// Sizes of clusters of hollow nodes
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_values_t = [100, 1_000, 5_000])]
     hollow: Vec<u32>,
@@ -94,6 +101,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     if plan.includes("network") {
         network::measure(&mut report)?;
+    }
+    if plan.includes("pulls") {
+        pulls::measure(arguments.image_mb, arguments.image_nodes, arguments.runs, &mut report)?;
     }
     if plan.includes("scale") {
         let etcd = etcd::Writes::measure();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const PROGRAM: [&str; 3] = ["/bin/dray-load", "--mib", "16"];
 const NAME: &str = "dray-bench-peer";
 /// Default limits above what a machine may allow are refused.
-const LIMITS: [&str; 4] = ["--ulimit", "nofile=1024:4096", "--ulimit", "nproc=4096:4096"];
+pub(crate) const LIMITS: [&str; 4] = ["--ulimit", "nofile=1024:4096", "--ulimit", "nproc=4096:4096"];
 
 /// Milliseconds of work for each checkpoint and restore. Empty for an engine that doesn't run here.
 #[derive(Debug, Default)]

@@ -1,0 +1,71 @@
+//! `image export`: writes an image as an archive that other tools read.
+
+use crate::client::Client;
+use crate::cmd::{INTERRUPTED, unless_interrupted};
+use crate::error::{CallError, Usage};
+use crate::output::Out;
+use crate::output::progress::Receiving;
+use crate::output::text::bytes;
+use anyhow::Context;
+use dray_proto::v1::GetRequest;
+use dray_proto::v1::images_client::ImagesClient;
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl image export shop:2 -o shop.tar
+  clusterctl image export shop:2 | docker load
+
+The archive is an OCI layout. Docker, podman, skopeo and `clusterctl image import` read it.";
+
+/// The arguments of `image export`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct Args {
+    /// The image
+    reference: String,
+    /// The file to write, instead of standard output
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+}
+
+/// Runs `image export`. A file appears when it is complete.
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    let Some(path) = args.output.as_ref().filter(|path| *path != Path::new("-")) else {
+        if std::io::stdout().is_terminal() {
+            return Err(Usage("an archive isn't for a terminal: add -o FILE".into()).into());
+        }
+        return write(client, &args.reference, std::io::stdout(), out).await.map(|_| ExitCode::SUCCESS);
+    };
+    let is_other = path.symlink_metadata().is_ok_and(|there| !there.is_file());
+    anyhow::ensure!(!is_other, "{} is no regular file: name one, or leave out -o", path.display());
+    let writing = || format!("write {}", path.display());
+    let part = tempfile::NamedTempFile::new_in(path.with_file_name(".")).with_context(writing)?;
+    let Some(size) = unless_interrupted(write(client, &args.reference, part.as_file(), out)).await? else {
+        return Ok(ExitCode::from(INTERRUPTED));
+    };
+    part.as_file().sync_all().with_context(writing)?;
+    part.persist(path).with_context(writing)?;
+    out.line(format_args!("image/{} exported: {}, {}", args.reference, path.display(), bytes(size)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes an image's archive. Returns its size in bytes.
+pub(super) async fn write(
+    client: &Client,
+    reference: &str,
+    mut to: impl Write,
+    out: &Out,
+) -> anyhow::Result<u64> {
+    let open = async |channel| ImagesClient::new(channel).export(GetRequest { name: reference.into() }).await;
+    let mut chunks = client.call(open).await?;
+    let (receiving, mut size) = (Receiving::new(out), 0);
+    while let Some(chunk) = chunks.message().await.map_err(|status| CallError::Refused(status.into()))? {
+        to.write_all(&chunk.data).and_then(|()| to.flush()).context("write the archive")?;
+        size += chunk.data.len() as u64;
+        receiving.say(size);
+    }
+    Ok(size)
+}

@@ -1,0 +1,188 @@
+//! `image inspect` and `image history`: what an image's documents say.
+
+use crate::client::{ANSWER_BYTES, Client};
+use crate::output::describe::fields;
+use crate::output::text::bytes;
+use crate::output::{Format, Out, table};
+use dray_proto::v1::images_client::ImagesClient;
+use dray_proto::v1::{GetRequest, Image};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// How many characters of a step's command the narrow table shows.
+const COMMAND_WIDTH: usize = 70;
+
+/// The arguments of `image inspect` and `image history`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// The image
+    reference: String,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Format,
+}
+
+/// An image with its manifest and its configuration.
+pub(super) struct Documents {
+    image: Image,
+    manifest: Value,
+    configuration: Value,
+}
+
+/// One step by which an image was made.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Step {
+    /// Empty if the step has changed no file.
+    layer: String,
+    size_bytes: u64,
+    created_at: String,
+    created_by: String,
+}
+
+/// Runs `image inspect`.
+pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+    let documents = Documents::get(client, &args.reference).await?;
+    let Documents { image, manifest, configuration } = &documents;
+    let all = json!({
+        "reference": image.reference,
+        "digest": image.digest,
+        "sizeBytes": image.size_bytes,
+        "nodes": image.nodes,
+        "manifest": manifest,
+        "configuration": configuration,
+    });
+    match args.output {
+        Format::Json => out.json(&all),
+        Format::Yaml => out.yaml(&all),
+        Format::Name => Ok(out.line(format_args!("image/{}", image.reference))?),
+        Format::Table | Format::Wide => Ok(out.bytes(documents.describe().as_bytes())?),
+    }
+}
+
+/// Runs `image history`.
+pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+    let steps = Documents::get(client, &args.reference).await?.steps();
+    let width = if args.output == Format::Wide { usize::MAX } else { COMMAND_WIDTH };
+    let cut =
+        |text: &str, width| if text.is_empty() { "-".into() } else { text.chars().take(width).collect() };
+    let row = |step: &Step| {
+        let layer = cut(step.layer.trim_start_matches("sha256:"), 12);
+        vec![
+            layer,
+            bytes(step.size_bytes),
+            cut(&step.created_at, "2000-01-01".len()),
+            cut(&step.created_by, width),
+        ]
+    };
+    match args.output {
+        Format::Json => out.json(&json!({ "items": steps })),
+        Format::Yaml => out.yaml(&json!({ "items": steps })),
+        Format::Name => Ok(steps
+            .iter()
+            .filter(|step| !step.layer.is_empty())
+            .try_for_each(|step| out.line(&step.layer))?),
+        Format::Table | Format::Wide => Ok(out.bytes(
+            table::plain(&["LAYER", "SIZE", "CREATED", "BY"], steps.iter().map(row).collect()).as_bytes(),
+        )?),
+    }
+}
+
+impl Documents {
+    /// Asks a node that has the image.
+    pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<Documents> {
+        let ask = async |channel| {
+            let mut images = ImagesClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+            images.inspect(GetRequest { name: reference.into() }).await
+        };
+        let answer = client.call(ask).await?;
+        Ok(Documents {
+            image: answer.image.unwrap_or_default(),
+            manifest: serde_json::from_slice(&answer.manifest)?,
+            configuration: serde_json::from_slice(&answer.configuration)?,
+        })
+    }
+
+    /// Whether the history has a step for each layer.
+    pub(super) fn has_full_history(&self) -> bool {
+        items(&self.configuration["history"]).iter().filter(|step| has_layer(step)).count()
+            == items(&self.manifest["layers"]).len()
+    }
+
+    /// The latest step comes first. Layers that the history doesn't mention are taken to be the lowest.
+    fn steps(&self) -> Vec<Step> {
+        let step = |told: &Value, layer: &Value| Step {
+            layer: text(&layer["digest"]),
+            size_bytes: layer["size"].as_u64().unwrap_or_default(),
+            created_at: text(&told["created"]),
+            created_by: text(&told["created_by"]),
+        };
+        let mut layers = items(&self.manifest["layers"]).iter().rev();
+        let mut steps = Vec::new();
+        for told in items(&self.configuration["history"]).iter().rev() {
+            let layer = if has_layer(told) { layers.next() } else { None };
+            steps.push(step(told, layer.unwrap_or(&Value::Null)));
+        }
+        steps.extend(layers.map(|layer| step(&Value::Null, layer)));
+        steps
+    }
+
+    fn describe(&self) -> String {
+        let (image, all, config) = (&self.image, &self.configuration, &self.configuration["config"]);
+        let keys = |map: &Value| {
+            map.as_object().into_iter().flatten().map(|(key, _)| key.as_str()).collect::<Vec<_>>().join(", ")
+        };
+        fields(&[
+            ("Reference", image.reference.clone()),
+            ("Digest", image.digest.clone()),
+            ("Size", bytes(image.size_bytes)),
+            ("Layers", items(&self.manifest["layers"]).len().to_string()),
+            ("Nodes", image.nodes.join(", ")),
+            ("Platform", format!("{}/{}", text(&all["os"]), text(&all["architecture"]))),
+            ("Created", text(&all["created"])),
+            ("Entrypoint", text(&config["Entrypoint"])),
+            ("Command", text(&config["Cmd"])),
+            ("User", text(&config["User"])),
+            ("Directory", text(&config["WorkingDir"])),
+            ("Environment", text(&config["Env"])),
+            ("Ports", keys(&config["ExposedPorts"])),
+            ("Volumes", keys(&config["Volumes"])),
+            ("Health", text(&config["Healthcheck"]["Test"])),
+            ("Labels", text(&config["Labels"])),
+        ])
+    }
+}
+
+fn has_layer(step: &Value) -> bool {
+    step["empty_layer"] != true
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+fn text(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_layer_stands_beside_the_step_that_made_it() {
+        let documents = Documents {
+            image: Image::default(),
+            manifest: json!({ "layers": [{ "digest": "base" }, { "digest": "top" }] }),
+            configuration: json!({ "history": [{ "created_by": "RUN" }, { "created_by": "CMD", "empty_layer": true }] }),
+        };
+        let steps: Vec<_> =
+            documents.steps().iter().map(|step| format!("{}:{}", step.created_by, step.layer)).collect();
+        assert_eq!(steps, ["CMD:", "RUN:top", ":base"]);
+        assert!(!documents.has_full_history());
+    }
+}

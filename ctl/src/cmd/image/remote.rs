@@ -1,0 +1,201 @@
+//! `image pull`, `push` and `search`, and the pulls of `apply`, `run` and `restart`. A node speaks to the registry, not this machine.
+
+use super::{build, report};
+use crate::client::{Client, Patience};
+use crate::error::CallError;
+use crate::output::progress::Waiting;
+use crate::output::text::bytes;
+use crate::output::{Format, Out, table};
+use anyhow::Context;
+use dray_model::image::{PullPolicy, is_host};
+use dray_proto::status::details;
+use dray_proto::v1::image_news::News;
+use dray_proto::v1::registries_client::RegistriesClient;
+use dray_proto::v1::{CopyImageRequest, Image, ImageNews, ImageProgress, PullRequest, SearchRequest};
+use serde_json::json;
+use std::time::{Duration, Instant};
+use tonic::{Code, Streaming};
+
+/// How often progress is printed where there is no terminal.
+const PROGRESS_LINE_PERIOD: Duration = Duration::from_secs(5);
+
+const PULL_EXAMPLES: &str = "\
+Examples:
+  clusterctl image pull redis:7 ghcr.io/team/shop:2
+  clusterctl image pull shop:2 --platform linux/amd64/v3
+
+`apply` and `run` pull what the cluster lacks by themselves. This command also asks whether a tag has
+changed. Running tasks keep their image until `clusterctl restart`.";
+
+const PUSH_EXAMPLES: &str = "\
+Examples:
+  clusterctl image push registry.example.com/shop:2     from the cluster to a registry
+  clusterctl image push shop:2 docker.io/alice/shop:2   to a registry, under another name
+  clusterctl image push shop:2                          from this machine to the cluster
+
+If the target's name has no registry, the image is taken from buildah, podman or Docker on this
+machine, and goes straight to the cluster.";
+
+const SEARCH_EXAMPLES: &str = "\
+Examples:
+  clusterctl image search redis                         on Docker Hub
+  clusterctl image search registry.example.com/shop
+  clusterctl image search --tags redis";
+
+/// The arguments of `image pull`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = PULL_EXAMPLES)]
+pub(super) struct PullArgs {
+    /// The images, each as NAME[:TAG] or NAME@DIGEST
+    #[arg(required = true, value_name = "REFERENCE")]
+    references: Vec<String>,
+    /// The kind of processor, instead of the node's oldest variant
+    #[arg(long, value_name = "OS/ARCH[/VARIANT]")]
+    platform: Option<String>,
+    /// The node that speaks to the registry
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Format,
+}
+
+/// The arguments of `image push`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = PUSH_EXAMPLES)]
+pub(super) struct PushArgs {
+    /// The image
+    source: String,
+    /// The name that the image gets; its own if this is left out
+    target: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Format,
+}
+
+/// The arguments of `image search`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = SEARCH_EXAMPLES)]
+pub(super) struct SearchArgs {
+    /// A part of an image's name
+    #[arg(value_name = "[HOST/]WORD")]
+    term: String,
+    /// List the tags of the image with exactly this name
+    #[arg(long)]
+    tags: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Format,
+}
+
+/// Has the cluster pull a container's image, if the container's policy asks for that.
+pub(crate) async fn ensure(
+    client: &Client,
+    image: &str,
+    policy: PullPolicy,
+    out: &mut Out,
+) -> anyhow::Result<()> {
+    let if_missing = match policy {
+        PullPolicy::Never => return Ok(()),
+        PullPolicy::IfMissing => true,
+        PullPolicy::Always => false,
+    };
+    let request = PullRequest { reference: image.into(), if_missing, ..PullRequest::default() };
+    let Err(error) = pull_one(client, &request, out).await else { return Ok(()) };
+    match error.downcast_ref() {
+        // An older scheduler can't pull. It refuses the workload if the image is missing.
+        Some(CallError::Refused(refusal)) if refusal.0.code() == Code::Unimplemented => {}
+        Some(CallError::Refused(refusal)) if details(&refusal.0).reason == "NoNodeYet" => {
+            out.warning(format_args!(
+                "there is no node yet; run `clusterctl image pull {image}` when there is one"
+            ));
+        }
+        // The image has nothing to do with this error.
+        Some(CallError::NoAnswer { .. }) => return Err(error.downcast::<CallError>()?.into()),
+        Some(CallError::Refused(_)) | None => return Err(error),
+    }
+    Ok(())
+}
+
+/// Runs `image pull`.
+pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+    let mut images = Vec::new();
+    for reference in &args.references {
+        let (platform, node) =
+            (args.platform.clone().unwrap_or_default(), args.node.clone().unwrap_or_default());
+        let request = PullRequest { reference: reference.clone(), if_missing: false, platform, node };
+        images.push(pull_one(client, &request, out).await?);
+    }
+    report(out, images, "pulled", args.output)
+}
+
+/// Runs `image push`.
+pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+    let target = args.target.as_ref().unwrap_or(&args.source);
+    // podman calls the images that it has built `localhost/NAME`.
+    if !target.split_once('/').is_some_and(|(host, _)| is_host(host) && host != "localhost") {
+        let image = build::send_local(client, &args.source, target, out).await?;
+        return report(out, vec![image], "pushed to the cluster", args.output);
+    }
+    let request = CopyImageRequest { source: args.source.clone(), target: target.clone() };
+    let what = format!("push {target}");
+    let pushing = async |out: &mut Out| {
+        let news =
+            client.call(async |channel| RegistriesClient::new(channel).push(request.clone()).await).await?;
+        follow(news, &what, out).await
+    };
+    let image = crate::cmd::within(client, "the push", out, pushing).await.context(what)?;
+    report(out, vec![image], "pushed", args.output)
+}
+
+/// Runs `image search`.
+pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+    let request = SearchRequest { term: args.term.clone(), tags: args.tags };
+    let ask = async |channel| RegistriesClient::new(channel).search(request.clone()).await;
+    let found = client.call_with(Patience::Short, None, ask).await?.results;
+    let items: Vec<_> =
+        found.iter().map(|one| json!({ "name": one.name, "description": one.description })).collect();
+    match args.output {
+        Format::Json => out.json(&json!({ "items": items }))?,
+        Format::Yaml => out.yaml(&json!({ "items": items }))?,
+        Format::Name => found.iter().try_for_each(|one| out.line(one.name.escape_debug()))?,
+        Format::Table | Format::Wide if found.is_empty() => out.note("Nothing was found."),
+        Format::Table | Format::Wide => {
+            let rows = found.into_iter().map(|one| vec![one.name, one.description]).collect();
+            out.bytes(table::plain(&["NAME", "DESCRIPTION"], rows).as_bytes())?;
+        }
+    }
+    Ok(())
+}
+
+async fn pull_one(client: &Client, request: &PullRequest, out: &mut Out) -> anyhow::Result<Image> {
+    let what = format!("pull {}", request.reference);
+    let news = client.call(async |channel| RegistriesClient::new(channel).pull(request.clone()).await).await;
+    let pulling = async |out: &mut Out| follow(news?, &what, out).await;
+    crate::cmd::within(client, "the pull", out, pulling).await.context(what)
+}
+
+/// Shows how a pull or a push goes, until it is done.
+async fn follow(mut news: Streaming<ImageNews>, what: &str, out: &mut Out) -> anyhow::Result<Image> {
+    let mut line = Waiting::new(out);
+    let mut next_line = Instant::now();
+    loop {
+        let next = news.message().await.map_err(|status| CallError::Refused(status.into()))?;
+        match next.context("the scheduler has ended its answer early; try again")?.news {
+            Some(News::Done(image)) => return Ok(image),
+            Some(News::Note(note)) => {
+                line.keep(out, &format!("{what}: {}", note.replace(char::is_control, " ")))
+            }
+            Some(News::Progress(ImageProgress { total_bytes: 0, .. })) => {
+                line.say(out, format!("{what}: asking the registry"))
+            }
+            Some(News::Progress(ImageProgress { done_bytes, total_bytes }))
+                if out.is_live() || done_bytes == total_bytes || Instant::now() >= next_line =>
+            {
+                line.say(out, format!("{what}: {} of {}", bytes(done_bytes), bytes(total_bytes)));
+                next_line = Instant::now() + PROGRESS_LINE_PERIOD;
+            }
+            Some(News::Progress(_)) | None => {}
+        }
+    }
+}

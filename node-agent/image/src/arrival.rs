@@ -1,0 +1,181 @@
+//! Takes an image in blob by blob, as registries and other nodes send it.
+//!
+//! ```text
+//! chunks --> hashed, written to tmp/ --> digest checked --> fsync --> blobs/
+//!               '--> on a second thread: unpacked, diff id checked --> layers/
+//! ```
+//!
+//! The image becomes visible by its name, in the last step. What an unfinished arrival leaves is garbage.
+
+use std::collections::BTreeMap;
+use std::io::{self, Cursor, Read, Write};
+use std::sync::mpsc;
+
+use tempfile::NamedTempFile;
+
+use crate::digest::{Digest, Hasher};
+use crate::durable::{self, Lock, Sharing};
+use crate::image::{Blob, Image, ImageError, Layer};
+use crate::reference::Reference;
+use crate::store::{ImageStore, StoreError, io_error};
+use crate::unpack::{LayerError, UnpackLimits};
+
+/// How many chunks may wait for the thread that unpacks them.
+const WAITING_CHUNKS: usize = 64;
+
+/// An image on its way into the store. No garbage is collected meanwhile.
+#[derive(Debug)]
+pub struct Arrival {
+    store: ImageStore,
+    _lock: Lock,
+}
+
+/// The right to fetch a blob that the store lacks. Others who want the same blob wait until this is dropped.
+#[derive(Debug)]
+pub struct Claim {
+    _lock: Lock,
+}
+
+/// An image's manifest and configuration, and its index if it is named by that.
+#[derive(Debug, Default)]
+pub struct Documents(BTreeMap<Digest, Vec<u8>>);
+
+/// Why a blob wasn't taken. Nothing of the blob is left then.
+#[derive(Debug, thiserror::Error)]
+pub enum ArrivalError {
+    /// The bytes are not those of the blob.
+    #[error("the digest doesn't match: {size} bytes have arrived, with the digest {actual}")]
+    Mismatch {
+        /// The digest of what has arrived.
+        actual: Digest,
+        /// How many bytes have arrived.
+        size: u64,
+    },
+    /// The disk doesn't take the blob.
+    #[error("write to the image store")]
+    Write(#[from] io::Error),
+    /// The blob is the right one, but no usable layer.
+    #[error("unpack")]
+    Unpack(#[from] LayerError),
+}
+
+impl ImageStore {
+    /// Begins to take an image in.
+    pub fn arrival(&self) -> Result<Arrival, StoreError> {
+        let lock = self.share().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
+        Ok(Arrival { store: self.clone(), _lock: lock })
+    }
+}
+
+impl Documents {
+    /// Adds a document.
+    pub fn add(&mut self, bytes: Vec<u8>) {
+        self.0.insert(Digest::of(&bytes), bytes);
+    }
+
+    /// Reads the image with this digest.
+    pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
+        Image::read(digest, |digest| self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into()))
+    }
+}
+
+impl Arrival {
+    /// Whether the store has a blob.
+    pub fn has(&self, blob: &Blob) -> bool {
+        self.store.blob_path(&blob.digest).metadata().is_ok_and(|file| file.len() == blob.size)
+    }
+
+    /// Waits until nobody else fetches a blob. Returns `None` if the store has the blob by then.
+    pub fn claim(&self, blob: &Blob) -> io::Result<Option<Claim>> {
+        let path = self.store.tmp_dir().join(format!("{}.claim", blob.digest.hex()));
+        let lock = Lock::wait(&path, Sharing::Exclusive)?;
+        Ok((!self.has(blob)).then_some(Claim { _lock: lock }))
+    }
+
+    /// Verifies and stores a blob.
+    pub fn add_blob(
+        &self,
+        blob: &Blob,
+        chunks: impl Iterator<Item: AsRef<[u8]>>,
+    ) -> Result<(), ArrivalError> {
+        let mut file = NamedTempFile::new_in(self.store.tmp_dir())?;
+        let (mut hasher, mut size) = (Hasher::default(), 0);
+        for chunk in chunks {
+            hasher.update(chunk.as_ref());
+            size += chunk.as_ref().len() as u64;
+            if size > blob.size {
+                break;
+            }
+            file.write_all(chunk.as_ref())?;
+        }
+        let actual = hasher.finish();
+        if (&actual, size) != (&blob.digest, blob.size) {
+            return Err(ArrivalError::Mismatch { actual, size });
+        }
+        // The bytes must be on disk before the name that vouches for them.
+        file.as_file().sync_all()?;
+        file.persist(self.store.blob_path(&blob.digest)).map_err(|error| error.error)?;
+        Ok(())
+    }
+
+    /// Verifies and stores a layer's blob, and unpacks the layer while it arrives.
+    pub fn add_layer<C>(&self, layer: &Layer, chunks: impl Iterator<Item = C>) -> Result<(), ArrivalError>
+    where
+        C: AsRef<[u8]> + Clone + Default + Send,
+    {
+        let (copies, rest) = mpsc::sync_channel(WAITING_CHUNKS);
+        let reader = Chunks { current: Cursor::default(), rest };
+        std::thread::scope(|scope| {
+            let unpacking =
+                scope.spawn(|| self.store.ensure_layer_from(layer, &UnpackLimits::default(), || Ok(reader)));
+            // If unpacking ends early, the blob is still read to its end: a wrong digest is the better explanation.
+            self.add_blob(&layer.blob, chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))))?;
+            unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            Ok(())
+        })
+    }
+
+    /// Stores an image's documents.
+    pub fn add_documents(&self, documents: &Documents) -> Result<(), ArrivalError> {
+        for (digest, bytes) in &documents.0 {
+            let blob = Blob { digest: digest.clone(), size: bytes.len() as u64 };
+            if !self.has(&blob) {
+                self.add_blob(&blob, std::iter::once(bytes))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Names an image of which all blobs have arrived.
+    pub fn finish(&self, reference: &Reference, image: &Image) -> Result<(), StoreError> {
+        if let Some(blob) = image.blobs().find(|blob| !self.has(blob)) {
+            return Err(io_error(
+                "find",
+                &self.store.blob_path(&blob.digest),
+                io::ErrorKind::NotFound.into(),
+            ));
+        }
+        let blobs = self.store.blobs_dir();
+        durable::sync_directory(&blobs).map_err(|cause| io_error("sync", &blobs, cause))?;
+        self.store.name_images(&[(reference.clone(), image.manifest.clone())])
+    }
+}
+
+/// Reads the chunks that another thread sends.
+struct Chunks<C> {
+    current: Cursor<C>,
+    rest: mpsc::Receiver<C>,
+}
+
+impl<C: AsRef<[u8]>> Read for Chunks<C> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let count = self.current.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+            let Ok(next) = self.rest.recv() else { return Ok(0) };
+            self.current = Cursor::new(next);
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Gets manifests and blobs. A download that breaks goes on at the byte where it broke.
+
+use bytes::{Buf, Bytes};
+use container_image::{Blob, Digest, Manifest};
+use futures::Stream;
+use reqwest::header::{ACCEPT, RANGE};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
+
+use crate::client::{Repository, STALL_TIMEOUT, body, header, within};
+use crate::error::RegistryError;
+
+const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
+
+/// A manifest or an index, as a registry has sent it.
+#[derive(Debug, Clone)]
+pub struct Fetched {
+    /// The digest of the bytes.
+    pub digest: Digest,
+    /// The document.
+    pub bytes: Vec<u8>,
+    /// What the document says.
+    pub manifest: Manifest,
+}
+
+/// A blob on its way.
+struct Download<'r> {
+    repository: &'r Repository,
+    blob: &'r Blob,
+    /// How many bytes were passed on.
+    offset: u64,
+    /// The answer that is being read, and the offset in the blob of its next byte.
+    answer: Option<(Response, u64)>,
+}
+
+impl Repository {
+    /// Gets the manifest or index that has a tag or a digest. A digest is verified.
+    pub async fn manifest(&self, tag_or_digest: &str) -> Result<Fetched, RegistryError> {
+        let path = format!("manifests/{tag_or_digest}");
+        let bytes = self.verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
+        Ok(Fetched { digest: Digest::of(&bytes), manifest: serde_json::from_slice(&bytes)?, bytes })
+    }
+
+    /// Gets a small blob, and verifies it.
+    pub async fn document(&self, digest: &Digest) -> Result<Vec<u8>, RegistryError> {
+        self.verified(&format!("blobs/{digest}"), "*/*", Some(digest)).await
+    }
+
+    /// Gets a blob of any size. The caller must verify it.
+    pub fn blob<'r>(
+        &'r self,
+        blob: &'r Blob,
+    ) -> impl Stream<Item = Result<Bytes, RegistryError>> + Send + 'r {
+        let download = Download { repository: self, blob, offset: 0, answer: None };
+        futures::stream::try_unfold(download, Download::next)
+    }
+
+    async fn verified(
+        &self,
+        path: &str,
+        accept: &str,
+        expected: Option<&Digest>,
+    ) -> Result<Vec<u8>, RegistryError> {
+        let url = self.url(path)?;
+        let attempt = || async {
+            let answer =
+                self.registry.send(Method::GET, &url, |request| request.header(ACCEPT, accept)).await?;
+            if header(&answer, "content-type")
+                .is_some_and(|format| format.contains("distribution.manifest.v1+"))
+            {
+                let why =
+                    "the image has Docker's obsolete schema 1; convert it with `skopeo copy --format oci`";
+                return Err(RegistryError::Malformed(why.into()));
+            }
+            let promised = header(&answer, "docker-content-digest").and_then(|text| text.parse().ok());
+            let bytes = body(answer).await?;
+            let actual = Digest::of(&bytes);
+            match expected.cloned().or(promised) {
+                Some(expected) if expected != actual => Err(RegistryError::Mismatch { expected, actual }),
+                Some(_) | None => Ok(bytes),
+            }
+        };
+        self.registry.repeat(attempt).await
+    }
+}
+
+impl Download<'_> {
+    /// The next chunk. Only failures without any progress between them add up.
+    async fn next(mut self) -> Result<Option<(Bytes, Self)>, RegistryError> {
+        let mut failures = 0;
+        while self.offset < self.blob.size {
+            match self.read().await {
+                Ok(chunk) if chunk.is_empty() => {}
+                Ok(chunk) => return Ok(Some((chunk, self))),
+                Err(error) => self.repository.registry.pause_after(error, &mut failures).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read(&mut self) -> Result<Bytes, RegistryError> {
+        let (mut answer, position) = match self.answer.take() {
+            Some(open) => open,
+            None => self.open().await?,
+        };
+        let ended = || {
+            RegistryError::Broken(format!("a blob has ended after {position} of {} bytes", self.blob.size))
+        };
+        let mut chunk = within(STALL_TIMEOUT, answer.chunk()).await?.ok_or_else(ended)?;
+        self.answer = Some((answer, position + chunk.len() as u64));
+        // A registry that knows no ranges sends the blob from its beginning.
+        let known = usize::try_from(self.offset - position).unwrap_or(usize::MAX);
+        chunk.advance(known.min(chunk.len()));
+        self.offset += chunk.len() as u64;
+        Ok(chunk)
+    }
+
+    async fn open(&self) -> Result<(Response, u64), RegistryError> {
+        let url = self.repository.url(&format!("blobs/{}", self.blob.digest))?;
+        let rest = |request: RequestBuilder| match self.offset {
+            0 => request,
+            offset => request.header(RANGE, format!("bytes={offset}-")),
+        };
+        let answer = self.repository.registry.send(Method::GET, &url, rest).await?;
+        let position = if answer.status() == StatusCode::PARTIAL_CONTENT { self.offset } else { 0 };
+        Ok((answer, position))
+    }
+}

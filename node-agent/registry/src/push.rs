@@ -1,0 +1,83 @@
+//! Sends blobs and manifests to a registry.
+
+use std::path::Path;
+use std::time::Duration;
+
+use container_image::{Blob, Manifest, OCI_MANIFEST};
+use futures::{TryFutureExt, TryStreamExt};
+use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use reqwest::{Body, Method, RequestBuilder, Url};
+use tokio::fs::File;
+use tokio_util::io::ReaderStream;
+
+use crate::client::{ANSWER_TIMEOUT, Repository, header};
+use crate::error::RegistryError;
+
+const CHUNK_BYTES: usize = 256 << 10;
+/// An upload that is slower than this is given up.
+const SLOWEST_BYTES_PER_SECOND: u64 = 20_000;
+
+impl Repository {
+    /// Sends a blob from a file, unless the registry has it. `sent` is called with the number of bytes sent so far.
+    pub async fn push_blob(
+        &self,
+        blob: &Blob,
+        file: &Path,
+        sent: impl Fn(u64) + Clone + Send + Sync + 'static,
+    ) -> Result<(), RegistryError> {
+        let complete = |request: RequestBuilder| {
+            request
+                .header(CONTENT_TYPE, "application/octet-stream")
+                .header(CONTENT_LENGTH, blob.size)
+                .timeout(ANSWER_TIMEOUT + Duration::from_secs(blob.size / SLOWEST_BYTES_PER_SECOND))
+                .body(content(file, sent.clone()))
+        };
+        let attempt = || async {
+            if !self.has(blob).await? {
+                self.registry.send(Method::PUT, &self.begin_upload(blob).await?, &complete).await?;
+            }
+            sent(blob.size);
+            Ok(())
+        };
+        self.registry.repeat(attempt).await
+    }
+
+    /// Sends a manifest whose blobs the registry has, and gives it a tag.
+    pub async fn push_manifest(&self, tag: &str, bytes: &[u8]) -> Result<(), RegistryError> {
+        let format = serde_json::from_slice::<Manifest>(bytes)?.media_type.unwrap_or(OCI_MANIFEST.into());
+        let url = self.url(&format!("manifests/{tag}"))?;
+        let complete = |request: RequestBuilder| request.header(CONTENT_TYPE, &format).body(bytes.to_vec());
+        self.registry.repeat(|| self.registry.send(Method::PUT, &url, &complete)).await.map(drop)
+    }
+
+    async fn has(&self, blob: &Blob) -> Result<bool, RegistryError> {
+        let url = self.url(&format!("blobs/{}", blob.digest))?;
+        match self.registry.send(Method::HEAD, &url, |request| request).await {
+            Ok(_) => Ok(true),
+            // An answer to HEAD has no words. The upload is denied, too, and its answer says why.
+            Err(RegistryError::NotFound(_) | RegistryError::Denied(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks where to put a blob.
+    async fn begin_upload(&self, blob: &Blob) -> Result<Url, RegistryError> {
+        let url = self.url("blobs/uploads/")?;
+        let answer =
+            self.registry.send(Method::POST, &url, |request| request.header(CONTENT_LENGTH, 0)).await?;
+        let place = header(&answer, "location").and_then(|place| answer.url().join(place).ok());
+        let mut place =
+            place.ok_or_else(|| RegistryError::Malformed("it names no place for an upload".into()))?;
+        place.query_pairs_mut().append_pair("digest", &blob.digest.to_string());
+        Ok(place)
+    }
+}
+
+fn content(file: &Path, sent: impl Fn(u64) + Send + 'static) -> Body {
+    let chunks = File::open(file.to_owned()).map_ok(|file| ReaderStream::with_capacity(file, CHUNK_BYTES));
+    let mut total = 0;
+    Body::wrap_stream(chunks.try_flatten_stream().inspect_ok(move |chunk| {
+        total += chunk.len() as u64;
+        sent(total);
+    }))
+}

@@ -1,0 +1,59 @@
+//! Decides whether a request that has failed is sent again, and when.
+
+use std::time::{Duration, SystemTime};
+
+use crate::error::RegistryError;
+
+/// The pause after the first failure. It doubles with each further one.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// The longest `Retry-After` that is waited for. If a registry asks for more, the user is told.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
+
+/// The pause before the next attempt, or `None` to give up. `earlier` counts the failures before this one.
+pub(crate) fn pause(error: &RegistryError, earlier: u32) -> Option<Duration> {
+    let (repetitions, asked) = match error {
+        RegistryError::Busy { wait, .. } => (5, wait.unwrap_or_default()),
+        RegistryError::Broken(_) => (3, Duration::ZERO),
+        RegistryError::Unreachable(_) => (2, Duration::ZERO),
+        RegistryError::Mismatch { .. } => (1, Duration::ZERO),
+        RegistryError::Settings(_)
+        | RegistryError::Untrusted(_)
+        | RegistryError::NotTls
+        | RegistryError::Denied(_)
+        | RegistryError::NotFound(_)
+        | RegistryError::Refused(_)
+        | RegistryError::Malformed(_)
+        | RegistryError::Unsigned(_) => return None,
+    };
+    (earlier < repetitions && asked <= RETRY_AFTER_MAX).then(|| asked.max(FIRST_PAUSE * (1 << earlier)))
+}
+
+/// Reads `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3).
+pub(crate) fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
+    let until_date = || httpdate::parse_http_date(text).ok()?.duration_since(now).ok();
+    text.parse().ok().map(Duration::from_secs).or_else(until_date)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_registry_is_asked_again_no_sooner_than_it_wants() {
+        let busy = |text| RegistryError::Busy {
+            words: String::new(),
+            wait: retry_after(text, SystemTime::UNIX_EPOCH),
+        };
+        for (error, earlier, pause_ms) in [
+            (busy("7"), 0, Some(7_000)),
+            (busy("Thu, 01 Jan 1970 00:01:00 GMT"), 0, Some(60_000)),
+            (busy("soon"), 2, Some(1_000)),
+            (busy("21600"), 0, None),
+            (busy("1"), 5, None),
+            (RegistryError::Broken(String::new()), 0, Some(250)),
+            (RegistryError::Denied(String::new()), 0, None),
+        ] {
+            assert_eq!(pause(&error, earlier), pause_ms.map(Duration::from_millis), "{error}");
+        }
+    }
+}

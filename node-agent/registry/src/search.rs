@@ -1,0 +1,93 @@
+//! Finds repositories and tags.
+
+use reqwest::{Method, Url};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::client::{DOCKER_HUB, Registry, Repository, body, header};
+use crate::error::RegistryError;
+
+/// How many pages of a list are read.
+const PAGES_MAX: usize = 200;
+/// How many tags are suggested.
+const CLOSE_TAGS: usize = 5;
+
+/// A repository that a search has found.
+#[derive(Debug, Default, Deserialize)]
+pub struct Found {
+    /// The repository's name, without the registry's host.
+    pub name: String,
+    /// What its owner says of it.
+    pub description: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Results {
+    results: Vec<Found>,
+}
+
+impl Registry {
+    /// Finds repositories by the registry's search. If the registry has none, its catalog is searched.
+    pub async fn search(&self, term: &str) -> Result<Vec<Found>, RegistryError> {
+        let searched = self.ask_search(term).await;
+        if searched.is_ok() || self.host() == DOCKER_HUB {
+            return searched;
+        }
+        let names = self.list(self.url("_catalog")?, "repositories").await?;
+        Ok(names
+            .into_iter()
+            .filter(|name| name.contains(term))
+            .map(|name| Found { name, description: None })
+            .collect())
+    }
+
+    async fn ask_search(&self, term: &str) -> Result<Vec<Found>, RegistryError> {
+        let host = if self.host() == DOCKER_HUB { "//index.docker.io" } else { "" };
+        let mut url = self.url(&format!("{host}/v1/search"))?;
+        url.query_pairs_mut().append_pair("q", term).append_pair("n", "25");
+        Ok(serde_json::from_slice::<Results>(&self.read(url).await?)?.results)
+    }
+
+    /// Reads all pages of a list of names.
+    async fn list(&self, mut url: Url, key: &str) -> Result<Vec<String>, RegistryError> {
+        let mut names = Vec::new();
+        for _ in 0..PAGES_MAX {
+            let answer = self.repeat(|| self.send(Method::GET, &url, |request| request)).await?;
+            let next = header(&answer, "link").and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
+            let page: Value = serde_json::from_slice(&body(answer).await?)?;
+            names.extend(
+                page[key].as_array().into_iter().flatten().filter_map(Value::as_str).map(String::from),
+            );
+            let Some(next) = next else { return Ok(names) };
+            url = next;
+        }
+        Err(RegistryError::Malformed(format!("its list of {key} has more than {PAGES_MAX} pages")))
+    }
+}
+
+impl Repository {
+    /// The tags of the repository's images. Tags under which signatures are stored are left out.
+    pub async fn tags(&self) -> Result<Vec<String>, RegistryError> {
+        let mut tags = self.registry.list(self.url("tags/list")?, "tags").await?;
+        tags.retain(|tag| !tag.starts_with("sha256-"));
+        tags.sort();
+        Ok(tags)
+    }
+}
+
+/// The few tags that are most similar to one that doesn't exist.
+pub fn close_tags(wanted: &str, mut tags: Vec<String>) -> Vec<String> {
+    tags.sort_by_cached_key(|tag| (!tag.starts_with(wanted), strsim::osa_distance(wanted, tag)));
+    tags.truncate(CLOSE_TAGS);
+    tags
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_closest_tags_come_first() {
+        let tags = ["6", "7.2", "7.2-alpine", "7.4.1", "bookworm", "latest"].map(String::from).to_vec();
+        assert_eq!(super::close_tags("7.4", tags.clone())[..2], ["7.4.1", "7.2"]);
+        assert_eq!(super::close_tags("lastest", tags)[0], "latest");
+    }
+}

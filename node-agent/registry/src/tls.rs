@@ -1,0 +1,82 @@
+//! Which certificates of registries are trusted: those of the machine's authorities, and of the user's own.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use crate::error::RegistryError;
+
+/// Makes the settings of TLS. They offer no HTTP/2, so each layer gets a connection of its own.
+pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryError> {
+    let unusable = || RegistryError::Settings("the authority's file has no usable certificate in PEM".into());
+    let own: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authorities_pem.as_bytes()).collect();
+    let own = own.map_err(|_| unusable())?;
+    let mut roots = RootCertStore::empty();
+    if roots.add_parsable_certificates(own.clone()).0 == 0 && !authorities_pem.is_empty() {
+        return Err(unusable());
+    }
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let provider = rustls::crypto::ring::default_provider();
+    let trust = Trust { roots, own, algorithms: provider.signature_verification_algorithms };
+    let builder = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| RegistryError::Settings(error.to_string()))?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(trust)).with_no_client_auth())
+}
+
+/// Verifies as rustls does, with one exception. `openssl req -x509` makes a certificate that is its own authority, and many
+/// private registries have one. rustls refuses an authority as a server; here it is taken if the user has named exactly it.
+#[derive(Debug)]
+struct Trust {
+    roots: RootCertStore,
+    own: Vec<CertificateDer<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Trust {
+    fn verify_server_cert(
+        &self,
+        server: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(server)?;
+        match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)
+        {
+            // A certificate that has expired has an error of its own, and stays refused.
+            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.own.contains(server) => {}
+            verified => verified?,
+        }
+        verify_server_name(&parsed, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        server: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, server, signed, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        server: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, server, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

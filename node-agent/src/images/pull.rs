@@ -1,0 +1,152 @@
+//! Pulls an image that a user has asked for. A mirror or the registry says what the name means; the layers come from other nodes
+//! if they have them.
+
+use super::layers::{Fetch, Origin, Peer};
+use super::progress::Progress;
+use super::registry::{advise, open};
+use super::{Images, refresh};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use container_image::{Documents, Image, Platform, PlatformError, Reference};
+use container_registry::{Fetched, Keys, RegistryError, Repository, close_tags};
+use dray_proto::v1 as wire;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long an image that was pulled by its digest waits for a workload. The cluster keeps such an image only while it is used,
+/// and `apply` may have more images to pull before it writes the workload.
+const UNUSED_DIGEST_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// How long the search for similar tags may delay an error.
+const CLOSE_TAGS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What the user has asked for.
+struct Wanted {
+    reference: Reference,
+    platform: Platform,
+    keys: Option<Keys>,
+}
+
+/// Pulls an image, and unpacks it.
+pub(crate) async fn pull(
+    images: &Images,
+    order: &wire::PullOrder,
+    progress: &Progress,
+) -> Result<wire::Image> {
+    let wanted = Wanted::of(order)?;
+    let reading = |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.reading(&source.name)));
+    let repositories = order.repositories.iter().map(reading).collect::<Result<Vec<_>>>()?;
+    let (first, (image, documents)) = resolve_first(&repositories, &wanted, progress).await?;
+    let peers = order.peers.iter().map(|address| Peer::new(&images.machine, address).map(Origin::Node));
+    let mut origins = peers.collect::<Result<Vec<_>>>()?;
+    origins.extend(repositories.into_iter().skip(first).map(Origin::Registry));
+    let Wanted { reference, .. } = wanted;
+    let _sweep = images.sweep_afterwards();
+    Fetch { machine: &images.machine, origins: &origins, progress, unpack: true }
+        .run(&reference, &image, documents)
+        .await?;
+    let pinned = reference.pinned(&image.manifest).to_string();
+    match reference.digest() {
+        Some(_) => images.expected.expect_within(pinned, UNUSED_DIGEST_TIMEOUT),
+        None => images.expected.expect(pinned),
+    }
+    refresh(images).await;
+    tracing::info!(image = %reference, digest = %image.manifest, "pulled the image");
+    let (digest, size_bytes) = (image.manifest.to_string(), image.size_bytes());
+    Ok(wire::Image { reference: reference.to_string(), digest, size_bytes, ..Default::default() })
+}
+
+impl Wanted {
+    fn of(order: &wire::PullOrder) -> Result<Wanted> {
+        let (reference, host): (Reference, _) = (order.reference.parse()?, Platform::host());
+        let platform = match order.platform.as_str() {
+            "" => host.clone(),
+            text => text.parse().map_err(anyhow::Error::msg)?,
+        };
+        ensure!(
+            platform.fits(&host),
+            "this node runs {host}, not {platform}: choose another one with --node"
+        );
+        ensure!(
+            platform == host || reference.digest().is_none(),
+            "name the digest of the variant itself, without --platform"
+        );
+        let own = order.repositories.last().and_then(|own| own.registry.as_ref());
+        let keys = own
+            .filter(|own| !own.keys_pem.is_empty())
+            .map(|own| Keys::from_pem(&own.keys_pem))
+            .transpose()?;
+        Ok(Wanted { reference, platform, keys })
+    }
+}
+
+/// Asks the mirrors and then the registry. Returns the index of the first that has the image, and its answer.
+async fn resolve_first(
+    repositories: &[Arc<Repository>],
+    wanted: &Wanted,
+    progress: &Progress,
+) -> Result<(usize, (Image, Documents))> {
+    let (own, mirrors) = repositories.split_last().context("no registry was named")?;
+    for (index, mirror) in mirrors.iter().enumerate() {
+        match resolve(mirror, wanted).await {
+            Ok(resolved) => return Ok((index, resolved)),
+            Err(error) => progress.note(format!("skipping mirror {}: {error:#}", mirror.host())),
+        }
+    }
+    Ok((mirrors.len(), resolve(own, wanted).await.map_err(|error| advise(own.host(), error))?))
+}
+
+/// Gets and checks the image's documents. No layer is fetched of an image that lacks its signature.
+async fn resolve(repository: &Repository, wanted: &Wanted) -> Result<(Image, Documents)> {
+    let named = named(repository, &wanted.reference).await?;
+    let chosen = match named.manifest.choose(&wanted.platform)? {
+        Some(entry) => repository.manifest(&entry.digest.to_string()).await?,
+        None => named.clone(),
+    };
+    if let Some(keys) = &wanted.keys {
+        let mut digests = vec![named.digest, chosen.digest.clone()];
+        digests.dedup();
+        repository.verify(&digests, keys).await?;
+    }
+    let mut documents = Documents::default();
+    documents.add(configuration(repository, &chosen).await?);
+    documents.add(chosen.bytes);
+    if wanted.reference.digest().is_some() {
+        documents.add(named.bytes);
+    }
+    Ok((documents.image(wanted.reference.digest().unwrap_or(&chosen.digest))?, documents))
+}
+
+/// Gets the manifest or index that a reference names. If there is no such tag, the error names similar ones.
+async fn named(repository: &Repository, reference: &Reference) -> Result<Fetched> {
+    if let Some(digest) = reference.digest() {
+        return Ok(repository.manifest(&digest.to_string()).await?);
+    }
+    let tag = reference.tag().unwrap_or_default();
+    let words = match repository.manifest(tag).await {
+        Err(RegistryError::NotFound(words)) => words,
+        fetched => return Ok(fetched?),
+    };
+    Err(match tokio::time::timeout(CLOSE_TAGS_TIMEOUT, repository.tags()).await {
+        Ok(Ok(tags)) if !tags.is_empty() => {
+            anyhow!(
+                "there is no tag {tag}: the registry says {words}; the closest tags are: {}",
+                close_tags(tag, tags).join(", ")
+            )
+        }
+        Ok(_) | Err(_) => RegistryError::NotFound(words).into(),
+    })
+}
+
+/// Gets a manifest's configuration, if that is of a container for this machine.
+async fn configuration(repository: &Repository, fetched: &Fetched) -> Result<Vec<u8>> {
+    let config = fetched.manifest.config.as_ref().context("the manifest names no configuration")?;
+    let bytes = repository.document(&config.digest).await?;
+    let platform = serde_json::from_slice::<Platform>(&bytes).ok();
+    let platform =
+        platform.with_context(|| format!("this is no container image, but {:?}", config.media_type))?;
+    let host = Platform::host();
+    ensure!(
+        platform.fits(&host),
+        PlatformError { wanted: host.to_string(), offered: vec![platform.to_string()] }
+    );
+    Ok(bytes)
+}

@@ -1,0 +1,127 @@
+//! What this node does with a registry besides pulling: it tries logins, searches, and pushes. A login comes with the
+//! scheduler's request, and is dropped with it.
+
+use super::progress::Progress;
+use crate::machine::Machine;
+use anyhow::{Context as _, Result, anyhow};
+use container_image::{Blob, Digest, PlatformError, Reference};
+use container_registry::{Keys, Login, Registry, RegistryError, Settings};
+use dray_proto::v1 as wire;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::sync::Arc;
+
+const UPLOADS_AT_ONCE: usize = 4;
+
+/// Checks a registry's settings, and tries its password if it has one.
+pub(crate) async fn check(settings: &wire::Registry) -> Result<wire::LoginResponse> {
+    if !settings.keys_pem.is_empty() {
+        Keys::from_pem(&settings.keys_pem)?;
+    }
+    let registry = client(settings, &Progress::default())?;
+    if settings.password.is_empty() {
+        return Ok(wire::LoginResponse { unasked: false });
+    }
+    match registry.check().await {
+        Ok(asked) => Ok(wire::LoginResponse { unasked: !asked }),
+        Err(error @ RegistryError::Denied(_)) => {
+            Err(anyhow!("{error}; check the user's name and the password"))
+        }
+        Err(error) => Err(advise(&settings.host, error)),
+    }
+}
+
+/// Finds repositories, or the tags of one.
+pub(crate) async fn search(order: &wire::SearchOrder) -> Result<wire::SearchResponse> {
+    let source = order.repository.as_ref().context("no registry was named")?;
+    let registry = open(source, &Progress::default())?;
+    let host = registry.host().to_owned();
+    let result = |name, description: Option<String>| wire::SearchResult {
+        name: format!("{host}/{name}"),
+        description: description.unwrap_or_default(),
+    };
+    let results = if order.tags {
+        let tags = registry.reading(&source.name).tags().await.map_err(|error| advise(&host, error))?;
+        tags.iter().map(|tag| result(format!("{}:{tag}", source.name), None)).collect()
+    } else {
+        let found = registry.search(&source.name).await.map_err(|error| advise(&host, error))?;
+        found.into_iter().map(|found| result(found.name, found.description)).collect()
+    };
+    Ok(wire::SearchResponse { results })
+}
+
+/// Sends an image to a registry. The manifest goes last, so the tag never leads to half an image.
+pub(crate) async fn push(
+    machine: &Machine,
+    order: &wire::PushOrder,
+    progress: &Progress,
+) -> Result<wire::Image> {
+    let (reference, digest): (Reference, Digest) = (order.reference.parse()?, order.digest.parse()?);
+    let tag = reference.tag().context("give the image a tag in the registry")?;
+    let target = order.repository.as_ref().context("no registry was named")?;
+    let repository = &open(target, progress)?.writing(&target.name);
+    let image = machine.images.image(&digest)?;
+    let manifest =
+        tokio::fs::read(machine.images.blob_path(image.own_manifest())).await.context("read the manifest")?;
+    let mut blobs: Vec<Blob> =
+        image.blobs().filter(|blob| blob.digest != *image.own_manifest()).cloned().collect();
+    blobs.sort_by(|a, b| a.digest.cmp(&b.digest));
+    blobs.dedup();
+    let size_bytes = blobs.iter().map(|blob| blob.size).sum();
+    progress.expect(size_bytes);
+    let upload = |blob: Blob| async move {
+        let (file, progress, digest) =
+            (machine.images.blob_path(&blob.digest), progress.clone(), blob.digest.clone());
+        repository.push_blob(&blob, &file, move |bytes| progress.count(&digest, bytes)).await
+    };
+    let advised = |error| advise(repository.host(), error);
+    stream::iter(blobs)
+        .map(upload)
+        .buffer_unordered(UPLOADS_AT_ONCE)
+        .try_collect::<()>()
+        .await
+        .map_err(advised)?;
+    repository.push_manifest(tag, &manifest).await.map_err(advised)?;
+    let (reference, digest) = (order.reference.clone(), image.own_manifest().to_string());
+    Ok(wire::Image { reference, digest, size_bytes, ..Default::default() })
+}
+
+/// A client of a repository's registry.
+pub(super) fn open(repository: &wire::Repository, progress: &Progress) -> Result<Registry> {
+    client(repository.registry.as_ref().context("no registry was named")?, progress)
+}
+
+fn client(settings: &wire::Registry, progress: &Progress) -> Result<Registry> {
+    let wire::Registry { host, username, password, authorities_pem, plain_http, proxy, .. } =
+        settings.clone();
+    let login = (!password.is_empty()).then_some(Login { username, password });
+    let progress = progress.clone();
+    let notify = Arc::new(move |text| progress.note(text));
+    Ok(Registry::new(Settings { host, login, authorities_pem, plain_http, proxy }, notify)?)
+}
+
+/// Adds to an error which registry it is about, and what the user can do.
+pub(super) fn advise(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
+    let (error, login) = (error.into(), format!("clusterctl registry login {host}"));
+    let advice = match error.downcast_ref() {
+        Some(RegistryError::Denied(_)) => {
+            format!("check the image's name, or log in with `{login} --username NAME`")
+        }
+        Some(RegistryError::Untrusted(_)) => format!("name its authority with `{login} --authority FILE`"),
+        Some(RegistryError::NotTls) => format!("allow plain HTTP with `{login} --plain-http`"),
+        Some(RegistryError::Unreachable(_)) => {
+            format!(
+                "name a proxy or a mirror with `{login}`, or bring the image with `clusterctl image import FILE`"
+            )
+        }
+        Some(RegistryError::Busy { .. } | RegistryError::Broken(_)) => "try again later".into(),
+        Some(RegistryError::NotFound(_)) => {
+            "check the image's name; `clusterctl image search` finds names".into()
+        }
+        Some(RegistryError::Unsigned(_)) => "sign it with `cosign sign --key`".into(),
+        None if error.is::<PlatformError>() => {
+            "choose another tag, or build the image for this processor".into()
+        }
+        Some(_) | None => return error.context(host.to_owned()),
+    };
+    anyhow!("{host}: {error:#}; {advice}")
+}

@@ -1,0 +1,139 @@
+//! The service `NodeImages`: layers for other nodes, and what schedulers ask about images and registries.
+
+use super::image::{CHUNK_BYTES, chunks_of};
+use super::{Agent, Answers, node, scheduler};
+use crate::images::{self, Progress, registry};
+use crate::machine::Machine;
+use anyhow::{Result, ensure};
+use container_image::{Digest, Reference};
+use dray_proto::status::with_reason;
+use dray_proto::v1 as wire;
+use dray_proto::v1::image_news::News;
+use dray_proto::v1::node_images_server::NodeImages;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::ReaderStream;
+use tonic::{Code, Request, Response, Status};
+
+/// How often the user hears how far a pull or a push has come.
+const NEWS_PERIOD: Duration = Duration::from_millis(200);
+
+type Answer<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl NodeImages for Agent {
+    type FetchBlobStream = BoxStream<'static, Result<wire::ImageChunk, Status>>;
+    type PullStream = Answers<wire::ImageNews>;
+    type PushStream = Answers<wire::ImageNews>;
+    type ExportStream = Answers<wire::ImageChunk>;
+
+    async fn fetch_blob(&self, request: Request<wire::DigestRequest>) -> Answer<Self::FetchBlobStream> {
+        node(&request)?;
+        let digest: Digest = request.get_ref().digest.parse().map_err(refused)?;
+        let file = tokio::fs::File::open(self.machine.images.blob_path(&digest)).await?;
+        let chunks = ReaderStream::with_capacity(file, CHUNK_BYTES);
+        Ok(Response::new(chunks.map(|data| Ok(wire::ImageChunk { data: data? })).boxed()))
+    }
+
+    async fn pull(&self, request: Request<wire::PullOrder>) -> Answer<Self::PullStream> {
+        scheduler(&request)?;
+        let images = self.images.clone();
+        Ok(follow(|progress| async move { images::pull(&images, request.get_ref(), &progress).await }))
+    }
+
+    async fn push(&self, request: Request<wire::PushOrder>) -> Answer<Self::PushStream> {
+        scheduler(&request)?;
+        let machine = self.machine.clone();
+        Ok(follow(|progress| async move { registry::push(&machine, request.get_ref(), &progress).await }))
+    }
+
+    async fn search(&self, request: Request<wire::SearchOrder>) -> Answer<wire::SearchResponse> {
+        scheduler(&request)?;
+        registry::search(request.get_ref()).await.map(Response::new).map_err(refused)
+    }
+
+    async fn check(&self, request: Request<wire::Registry>) -> Answer<wire::LoginResponse> {
+        scheduler(&request)?;
+        registry::check(request.get_ref()).await.map(Response::new).map_err(refused)
+    }
+
+    async fn tag(&self, request: Request<wire::Image>) -> Answer<wire::Image> {
+        scheduler(&request)?;
+        let image =
+            self.machine.blocking(|machine| tag(machine, request.into_inner())).await.map_err(refused)?;
+        self.images.expected.expect(dray_model::image::pinned(&image.reference, &image.digest));
+        images::refresh(&self.images).await;
+        Ok(Response::new(image))
+    }
+
+    async fn inspect(&self, request: Request<wire::Image>) -> Answer<wire::ImageDocuments> {
+        scheduler(&request)?;
+        self.machine
+            .blocking(|machine| inspect(machine, request.into_inner()))
+            .await
+            .map(Response::new)
+            .map_err(refused)
+    }
+
+    async fn export(&self, request: Request<wire::Image>) -> Answer<Self::ExportStream> {
+        scheduler(&request)?;
+        let (store, wanted) = (self.machine.images.clone(), request.into_inner());
+        Ok(Response::new(chunks_of(move |writer| {
+            Ok(store.save(&store.image(&wanted.digest.parse()?)?, &wanted.reference.parse()?, writer)?)
+        })))
+    }
+
+    async fn progress(&self, request: Request<wire::DigestRequest>) -> Answer<wire::ImageProgress> {
+        scheduler(&request)?;
+        Ok(Response::new(self.images.progress(&request.get_ref().digest.parse().map_err(refused)?)))
+    }
+}
+
+fn tag(machine: &Machine, image: wire::Image) -> Result<wire::Image> {
+    let reference: Reference = image.reference.parse()?;
+    ensure!(reference.digest().is_none(), "{reference} has a digest: write the new name as NAME:TAG");
+    ensure!(machine.images.name(&reference, &image.digest.parse()?)?, "the image was removed meanwhile");
+    Ok(image)
+}
+
+fn inspect(machine: &Machine, known: wire::Image) -> Result<wire::ImageDocuments> {
+    let image = machine.images.image(&known.digest.parse()?)?;
+    let read = |digest| std::fs::read(machine.images.blob_path(digest)).map(Into::into);
+    let (manifest, configuration) = (read(image.own_manifest())?, read(&image.config_blob.digest)?);
+    Ok(wire::ImageDocuments { image: Some(known), manifest, configuration })
+}
+
+/// Runs a pull or a push as long as the caller listens, and tells the caller how it goes.
+fn follow<F>(work: impl FnOnce(Progress) -> F) -> Response<Answers<wire::ImageNews>>
+where
+    F: Future<Output = Result<wire::Image>> + Send + 'static,
+{
+    let (answers, stream) = mpsc::channel(16);
+    let progress = Progress::default();
+    let mut work = Box::pin(work(progress.clone()));
+    tokio::spawn(async move {
+        loop {
+            let ended = tokio::time::timeout(NEWS_PERIOD, &mut work).await.ok();
+            let is_last = ended.is_some();
+            let notes = progress.take_notes().into_iter().map(News::Note);
+            let end = ended.map(|ended| ended.map(News::Done).map_err(refused));
+            let all: Vec<_> = notes.chain([News::Progress(progress.now())]).map(Ok).chain(end).collect();
+            for news in all {
+                if answers.send(news.map(|news| wire::ImageNews { news: Some(news) })).await.is_err() {
+                    return;
+                }
+            }
+            if is_last {
+                return;
+            }
+        }
+    });
+    Response::new(ReceiverStream::new(stream))
+}
+
+fn refused(error: impl Into<anyhow::Error>) -> Status {
+    with_reason(Code::FailedPrecondition, "Image", format!("{:#}", error.into()))
+}

@@ -1,0 +1,46 @@
+//! Says of a task that it waits for its image. The state says that its node lacks the image; how much has arrived is asked
+//! of the node when a user looks, and is never written to the log.
+
+use super::Api;
+use dray_model::image::Image;
+use dray_model::{Task, TaskPhase};
+use dray_proto::v1 as wire;
+use scheduler_core::State;
+use std::time::Duration;
+
+/// For how many tasks of one list the nodes are asked.
+const TASKS_ASKED: usize = 64;
+/// How long a node may delay a list of tasks.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The first image that a task needs and its node doesn't have yet.
+pub(super) fn awaited<'s>(state: &'s State, task: &Task) -> Option<&'s Image> {
+    let node = task.node.as_ref().filter(|_| task.observed.phase == TaskPhase::Preparing)?;
+    let containers = &state.template(&task.id.workload, task.revision)?.containers;
+    containers
+        .iter()
+        .filter_map(|container| state.image(&container.image))
+        .find(|image| !image.holders.contains(node))
+}
+
+impl Api {
+    /// Fills in how much has arrived of the images that tasks wait for.
+    pub(super) async fn add_image_progress(&self, tasks: &mut [wire::Task]) {
+        let waiting = tasks.iter_mut().filter(|task| task.image_progress.is_some()).take(TASKS_ASKED);
+        let asks: Vec<_> = waiting.map(|task| self.ask_progress(task)).collect();
+        futures::future::join_all(asks).await;
+    }
+
+    async fn ask_progress(&self, shown: &mut wire::Task) -> Option<()> {
+        let (node, address, digest) = self.cluster.handle().view(|state| {
+            let task = state.task(&shown.id.parse().ok()?)?;
+            let node = state.node(task.node.as_ref()?)?;
+            Some((node.name.clone(), node.about.peer_address, awaited(state, task)?.digest.clone()))
+        })?;
+        let mut agent = self.agents.images_of(&node, address).ok()?;
+        let answer =
+            tokio::time::timeout(PROGRESS_TIMEOUT, agent.progress(wire::DigestRequest { digest })).await;
+        shown.image_progress = Some(answer.ok()?.ok()?.into_inner());
+        Some(())
+    }
+}

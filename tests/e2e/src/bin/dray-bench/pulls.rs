@@ -1,0 +1,135 @@
+//! From a registry on this machine to a container that has run, beside podman and Docker; the same for many nodes; and the room
+//! that images take.
+
+mod engines;
+
+use crate::report::{Peer, Report, median};
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, home, program, with};
+use dray_e2e::manifest::shell;
+use dray_e2e::registry::{Layer, Registry, sh};
+use engines::Engine;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Instant;
+
+const FILE_BYTES: usize = 25_000;
+/// The large image has its files in so many layers, and a shell in one more.
+const LAYERS: usize = 4;
+/// How many images have the large one as their base.
+const VARIANTS: usize = 10;
+const PULLS_MAX: u32 = 3;
+const STARTS_MAX: u32 = 20;
+
+/// What one engine has needed.
+#[derive(Default)]
+struct Figures {
+    pull_s: Vec<f64>,
+    start_ms: Vec<f64>,
+    disk_mb: Vec<f64>,
+}
+
+/// Measures with an image of so many megabytes.
+pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut Report) -> Result<()> {
+    std::fs::create_dir_all(home())?;
+    // All engines write to the same disk.
+    let dir = tempfile::tempdir_in(home())?;
+    let mut blob_bytes = 0;
+    with("bench", Size { schedulers: 1, nodes: 1 }, |cluster| {
+        let registry = serve(cluster, dir.path())?;
+        blob_bytes = put_images(&registry, mb)?;
+        let name = format!("{}/large", registry.address);
+        let ours = figures(&Engine::dray(cluster)?, &name, runs)?;
+        let theirs = |engine: Result<Engine>| {
+            let measured = engine.and_then(|engine| figures(&engine, &name, runs));
+            measured.inspect_err(|error| println!("no baseline: {error:#}")).unwrap_or_default()
+        };
+        let podman = theirs(Engine::podman(cluster, dir.path()));
+        let docker = theirs(Engine::docker(cluster, dir.path(), &registry));
+        add(report, mb, [&ours, &podman, &docker]);
+        Ok(())
+    })?;
+    with("bench", Size { schedulers: 1, nodes }, |cluster| {
+        let registry = serve(cluster, dir.path())?;
+        let manifest = shell("large", nodes.into(), "sleep 3600")
+            .replace("busybox:1", &format!("{}/large:base", registry.address));
+        let took = timed(|| {
+            cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "10m"], manifest.as_bytes())
+        })?;
+        let used: BTreeSet<_> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
+        ensure!(used.len() == usize::from(nodes), "the tasks run only on {used:?}");
+        let name = format!("image.pull_and_start.{mb}MB.{nodes}nodes");
+        report.add(&name, "s", took);
+        report.add(
+            &format!("{name}.sent_by_registry"),
+            "times",
+            registry.sent_bytes()? as f64 / blob_bytes as f64,
+        );
+        Ok(())
+    })
+}
+
+fn serve(cluster: &Cluster, dir: &Path) -> Result<Registry> {
+    let registry = Registry::plain(cluster, dir)?;
+    cluster.ctl(&["registry", "login", &registry.address.to_string(), "--plain-http"])?;
+    Ok(registry)
+}
+
+/// Puts `large:base`, and its variants `large:0` and so on. Returns the compressed bytes of the base.
+fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
+    // The files are pieces of a real program, so they compress as those of real images do.
+    let (source, bytes) = (program("dray-node-agent")?, mb * 1_000_000 / LAYERS);
+    let pieces =
+        format!("while cat {}; do :; done | head -c {bytes} | split -a 4 -b {FILE_BYTES}", source.display());
+    let mut base = vec![Layer::shell()?];
+    for number in 0..LAYERS {
+        base.push(Layer::made_by(&format!("mkdir {number}; {pieces} - {number}/"))?);
+    }
+    registry.put_image("large:base", &Vec::from_iter(&base))?;
+    for number in 0..VARIANTS {
+        let own = Layer::made_by("head -c 1MB /dev/urandom >own")?;
+        registry.put_image(&format!("large:{number}"), &Vec::from_iter(base.iter().chain([&own])))?;
+    }
+    Ok(base.iter().map(|layer| layer.blob.len()).sum())
+}
+
+fn figures(engine: &Engine, name: &str, runs: u32) -> Result<Figures> {
+    let (mut figures, base) = (Figures::default(), format!("{name}:base"));
+    for run in 0..runs.min(PULLS_MAX) {
+        if run > 0 {
+            engine.remove(&base)?;
+        }
+        // Nobody waits for what others have left unwritten.
+        rustix::fs::sync();
+        figures.pull_s.push(timed(|| engine.run(&base))?);
+    }
+    rustix::fs::sync();
+    for _ in 0..runs.min(STARTS_MAX) {
+        figures.start_ms.push(timed(|| engine.run(&base))? * 1e3);
+    }
+    (0..VARIANTS).try_for_each(|number| engine.run(&format!("{name}:{number}")))?;
+    let used = sh(&engine.store, "du -s --block-size=1MB .")?;
+    figures.disk_mb.push(used.split_whitespace().next().context("du says nothing")?.parse()?);
+    Ok(figures)
+}
+
+fn add(report: &mut Report, mb: usize, [ours, podman, docker]: [&Figures; 3]) {
+    let mut add = |name: &str, unit, of: fn(&Figures) -> &[f64]| {
+        let peers =
+            [Peer { name: "podman", values: of(podman) }, Peer { name: "docker", values: of(docker) }];
+        report.add_beside(name, unit, median(of(ours)), &peers);
+    };
+    let pull = format!("image.pull_and_run.{mb}MB");
+    add(&pull, "s", |figures| &figures.pull_s);
+    add("image.run_present", "ms", |figures| &figures.start_ms);
+    add(&format!("image.disk.{VARIANTS}_with_one_base"), "MB", |figures| &figures.disk_mb);
+    if !podman.pull_s.is_empty() && report.exceeds(&pull, median(&podman.pull_s) / 2.0) {
+        println!("{pull} is more than half of podman's");
+    }
+}
+
+/// How many seconds some work takes.
+fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
+    let began = Instant::now();
+    work().map(|_| began.elapsed().as_secs_f64())
+}

@@ -1,0 +1,291 @@
+//! Images come from real registries and go to them, whatever those do wrong, and other tools understand them.
+
+use crate::QUORUM;
+use anyhow::{Context, Result, ensure};
+use container_image::Platform;
+use dray_e2e::cluster::{Cluster, Size, built_programs, with, with_disks};
+use dray_e2e::link::Shaped;
+use dray_e2e::manifest::{COUNT, hurried, shell};
+use dray_e2e::registry::front::{Fault, Front};
+use dray_e2e::registry::{Layer, PASSWORD, Registry, USER, inside, sh};
+use dray_e2e::wait;
+use serde_json::{Value, json};
+use std::path::Path;
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(60);
+const ONE: Size = Size { schedulers: 1, nodes: 1 };
+
+#[test]
+fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
+    with("registry", QUORUM, |cluster| {
+        let dir = tempfile::tempdir()?;
+        let (plain, private) =
+            (Registry::plain(cluster, dir.path())?, Registry::private(cluster, dir.path())?);
+        let (host, base) = (private.address.to_string(), Layer::shell()?);
+        plain.put_image("shop:1.0", &[&base, &version("one")?])?;
+        let shop = workload("shop", 3, &format!("{host}/shop:1.0"));
+        log_in(cluster, &host, dir.path(), &shop)?;
+        refuses(
+            cluster,
+            "apply -f -",
+            &shop.replace(":1.0", ":1.1"),
+            &["manifest unknown", "closest tags are: 1.0"],
+        )?;
+        refuses(cluster, "apply -f -", &with_policy(&shop, "never"), &["no node has"])?;
+        says(cluster, "apply -f - --dry-run", &shop, &["created (dry run)", "would be pulled"])?;
+        ensure!(cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(), "a workload was written");
+
+        // The node that pulls sends slowly, so the others are seen to wait. None of them asks the registry.
+        let slow = Shaped::all(cluster, "1mbit")?;
+        says(cluster, "apply -f -", &with_policy(&shop, "always"), &["pull ", "Mi of ", "created"])?;
+        wait::settled("a task to wait for its image", SOON, || {
+            says(cluster, "get tasks", "", &["pulling(", "% of "])
+        })?;
+        drop(slow);
+        plain.put_image("shop:1.0", &[&base, &version("two")?])?;
+        says(cluster, "restart shop --wait --timeout 90s", "", &[])?;
+        says(cluster, "exec shop-2 cat /version", "", &["two"])?;
+        ensure!(plain.sent_bytes()? < 2 * base.blob.len(), "the registry has sent the base more than once");
+        let found =
+            sh(cluster.dir(), &format!("grep -rlsF -D skip --exclude-dir=pins {PASSWORD} . || true"))?;
+        ensure!(found.is_empty(), "the password is in {found}");
+
+        drop((plain, private));
+        cluster.daemon_names().iter().try_for_each(|daemon| cluster.kill(daemon))?;
+        cluster.up()?;
+        says(
+            cluster,
+            "apply -f - --wait --timeout 60s",
+            &workload("more", 3, &format!("{host}/shop:1.0")),
+            &["created"],
+        )?;
+        refuses(cluster, &format!("image pull {host}/shop:1.0"), "", &["can't be reached"])?;
+        says(cluster, &format!("registry logout {host}"), "", &["other settings stay"])?;
+        ensure!(!cluster.ctl(&["registry", "list"])?.contains(USER), "the login is still there");
+        Ok(())
+    })
+}
+
+/// Follows the advice of the errors until the cluster is logged in.
+fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
+    refuses(cluster, "apply -f -", manifest, &["stdin:10", "isn't trusted", "--authority"])?;
+    says(cluster, &format!("registry login {host} --authority {}/registry.pem", dir.display()), "", &[])?;
+    refuses(cluster, "apply -f -", manifest, &["authentication required", "--username"])?;
+    let login = format!("registry login {host} -u {USER}");
+    refuses(cluster, &login, "", &["no terminal", "--password-stdin"])?;
+    refuses(cluster, &format!("{login} --password-stdin"), "wrong", &["not allowed"])?;
+    says(cluster, &format!("{login} --password-stdin"), PASSWORD, &["logged in"])?;
+    says(cluster, "registry list", "", &[host, USER])
+}
+
+#[test]
+fn a_pull_outlasts_a_bad_registry_or_leaves_nothing() -> Result<()> {
+    use Fault::{Cut, Fail, IgnoreRange, Lie, Limit, Stall};
+    with_disks("bad-registry", ONE, 24, |cluster| {
+        let dir = tempfile::tempdir()?;
+        let registry = Registry::plain(cluster, dir.path())?;
+        let front = Front::before(&registry)?;
+        let (host, base) = (front.address, Layer::shell()?);
+        registry.put_image("app:1", &[&base, &version("one")?])?;
+        let pull = format!("image pull {host}/app:1");
+        refuses(cluster, &format!("image pull {}/app:1", registry.address), "", &["--plain-http"])?;
+        says(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
+        front.plan(&[Lie, Lie]);
+        refuses(cluster, &pull, "", &["digest doesn't match", "once more", "twice"])?;
+        front.plan(&[Limit(21_600)]);
+        refuses(cluster, &pull, "", &["you have pulled too much", "wait 21600 s"])?;
+        front.plan(&[Stall]);
+        refuses(cluster, &format!("{pull} --timeout 1s"), "", &["longer than 1s"])?;
+        registry.put_image("large:1", &[&Layer::made_by("head -c 13M /dev/urandom >file")?])?;
+        refuses(
+            cluster,
+            &format!("image pull {host}/large:1"),
+            "",
+            &["needs at least 27 MiB", "image prune"],
+        )?;
+        registry.put_image("swelling:1", &[&Layer::made_by("yes | head -c 30M >file")?])?;
+        refuses(cluster, &format!("image pull {host}/swelling:1"), "", &["disk is full", "image prune"])?;
+        wait::settled("the store to be empty", SOON, || {
+            let left =
+                sh(&cluster.data_dir("node-1")?.join("images"), "find blobs/sha256 layers tmp -mindepth 1")?;
+            ensure!(left.is_empty(), "it has {left}");
+            Ok(())
+        })?;
+
+        front.plan(&[Lie, Fail, Limit(1), Cut, Stall, IgnoreRange]);
+        says(cluster, &pull, "", &["503", "trying again in 1s", "nothing has arrived", "pulled"])?;
+        let offsets = front.offsets();
+        ensure!(matches!(offsets[..], [0, 0, 0, 0, cut, stalled] if 0 < cut && cut < stalled), "{offsets:?}");
+        says(cluster, &format!("run --rm {host}/app:1 cat /version"), "", &["one"])?;
+
+        // Neither of these hosts exists.
+        says(cluster, &format!("registry login far.invalid --plain-http --proxy http://{host}"), "", &[])?;
+        says(
+            cluster,
+            &format!("registry login gone.invalid --mirror {}:1 --mirror {host}", host.ip()),
+            "",
+            &[],
+        )?;
+        says(
+            cluster,
+            "image pull far.invalid/app:1 gone.invalid/app:1",
+            "",
+            &["mirror", "gone.invalid/app:1 pulled"],
+        )
+    })
+}
+
+#[test]
+fn images_are_chosen_verified_and_shared_with_other_tools() -> Result<()> {
+    with("image-tools", Size { schedulers: 1, nodes: 4 }, |cluster| {
+        let dir = tempfile::tempdir()?;
+        let registry = Registry::plain(cluster, dir.path())?;
+        let (host, base) = (registry.address, Layer::shell()?);
+        let image = registry.put_image("app:1", &[&base, &version("one")?])?;
+        let login = format!("registry login {host} --plain-http -u {USER} --password-stdin");
+        says(cluster, &login, PASSWORD, &["has asked for no password"])?;
+        // Three nodes keep an image. The fourth takes the layers from them, too, when it pulls.
+        for node in cluster.node_names() {
+            says(cluster, &format!("image pull {host}/app:1 --node {node}"), "", &["pulled"])?;
+        }
+        ensure!(
+            registry.sent_bytes()? < 2 * base.blob.len(),
+            "the registry has sent the base more than once"
+        );
+        platforms(cluster, &registry, &image)?;
+        tools(cluster, &registry, dir.path())?;
+        signatures(cluster, &registry, &image, dir.path())?;
+        says(cluster, &format!("image search {host}/ap"), "", &[&format!("{host}/app")])?;
+        says(cluster, &format!("image search --tags {host}/app"), "", &["app:1", "app:multi"])?;
+        cluster.apply(&workload("user", 0, "base:1"))?;
+        refuses(cluster, "image prune", "", &["built:1", "--force"])?;
+        says(cluster, "image prune --force", "", &["image/built:1 deleted"])?;
+        says(cluster, "image inspect base:1", "", &["PATH=/bin"])
+    })
+}
+
+/// An index is pulled by its digest, and reaches all nodes. One without this processor is refused.
+fn platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()> {
+    let (mut ours, mut foreign) = (image.clone(), registry.put_image("app:other", &[&version("foreign")?])?);
+    ours["platform"] = json!({ "os": "linux", "architecture": Platform::host().architecture });
+    foreign["platform"] = json!({ "os": "linux", "architecture": "s390x" });
+    let index = |all: &[&Value]| json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": all });
+    registry.put_manifest("app:foreign", &index(&[&foreign]))?;
+    let (both, name) = (
+        registry.put_manifest("app:multi", &index(&[&foreign, &ours]))?,
+        format!("{}/app", registry.address),
+    );
+    refuses(cluster, &format!("image pull {name}:foreign"), "", &["only for: linux/s390x"])?;
+    says(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
+    says(
+        cluster,
+        "apply -f - --wait --timeout 60s",
+        &workload("pinned", 2, &format!("{name}@{}", digest(&both)?)),
+        &[],
+    )?;
+    says(cluster, "exec pinned-1 cat /version", "", &["one"])
+}
+
+/// skopeo, buildah and podman read what the cluster writes, and write what it reads.
+fn tools(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
+    let (host, here) = (registry.address, dir.display());
+    let storage = format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
+    std::fs::write(dir.join("storage.conf"), storage)?;
+    std::fs::create_dir(dir.join("context"))?;
+    let dockerfile =
+        "FROM base:1 AS wanted\nARG V\nRUN echo $V >/version\nHEALTHCHECK CMD true\nFROM wanted\nRUN false\n";
+    std::fs::write(dir.join("context/Dockerfile"), dockerfile)?;
+    let script = format!(
+        "export PATH={}:$PATH DRAY_LOCAL_DIR={} CONTAINERS_STORAGE_CONF={here}/storage.conf BUILDAH_ISOLATION=chroot
+        podman='podman --runtime runc --events-backend none --tmpdir {here}/podman'
+        clusterctl image tag {host}/app:1 base:1
+        clusterctl image build -t built:1 --target wanted --build-arg V=two context
+        clusterctl image push built:1 {host}/pushed:1
+        $podman pull --tls-verify=false {host}/pushed:1
+        $podman push --tls-verify=false --format v2s2 {host}/pushed:1 {host}/docker:1
+        clusterctl image pull {host}/docker:1
+        clusterctl image export {host}/docker:1 -o saved.tar
+        skopeo copy --dest-tls-verify=false oci-archive:saved.tar docker://{host}/copied:1
+        $podman rmi --all --force
+        $podman load -i saved.tar
+        clusterctl image push {host}/docker:1 loaded:1
+        clusterctl image import saved.tar --name again:1",
+        built_programs()?.display(),
+        cluster.dir().display(),
+    );
+    inside(&cluster.netns("client")?, || sh(dir, &script))?;
+    says(cluster, "image history built:1", "", &["echo $V", "a test"])?;
+    says(cluster, "image inspect built:1 -o json", "", &["Healthcheck"])?;
+    says(cluster, "run --rm loaded:1 cat /version", "", &["two"])?;
+    says(cluster, &format!("run --rm {host}/copied:1 cat /version"), "", &["two"])
+}
+
+/// Debian has no cosign, so openssl signs in cosign's format. The tests of `container-registry` have signatures by cosign itself.
+fn signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: &Path) -> Result<()> {
+    sh(dir, "for key in ours theirs; do openssl ecparam -genkey -name prime256v1 -out $key; done")?;
+    sh(dir, "openssl ec -in ours -pubout -out ours.pub")?;
+    says(cluster, &format!("registry login default --signed-by {}/ours.pub", dir.display()), "", &[])?;
+    let critical = json!({ "type": "cosign container image signature", "image": { "docker-manifest-digest": digest(image)? } });
+    let (document, tag) = (
+        json!({ "critical": critical }).to_string(),
+        format!("app:{}.sig", digest(image)?.replace(':', "-")),
+    );
+    let sign = |key: &str| {
+        let signature =
+            sh(dir, &format!("printf %s '{document}' | openssl dgst -sha256 -sign {key} | base64 -w0"))?;
+        let mut blob = registry.put_blob(
+            &tag,
+            "application/vnd.dev.cosign.simplesigning.v1+json",
+            document.as_bytes(),
+        )?;
+        blob["annotations"] = json!({ "dev.cosignproject.cosign/signature": signature });
+        registry.put_artifact(&tag, &json!({}), &[blob])
+    };
+    let pull = format!("image pull {}/app:1", registry.address);
+    refuses(cluster, &pull, "", &["isn't signed", "other signatures: 0"])?;
+    sign("theirs")?;
+    refuses(cluster, &pull, "", &["isn't signed", "other signatures: 1"])?;
+    sign("ours")?;
+    says(cluster, &pull, "", &["pulled"])
+}
+
+fn version(text: &str) -> Result<Layer> {
+    Layer::made_by(&format!("echo {text} >version"))
+}
+
+fn digest(descriptor: &Value) -> Result<&str> {
+    descriptor["digest"].as_str().context("no digest")
+}
+
+fn workload(name: &str, replicas: u32, image: &str) -> String {
+    hurried(&shell(name, replicas, COUNT)).replace("busybox:1", image)
+}
+
+fn with_policy(manifest: &str, policy: &str) -> String {
+    manifest.replace("command:", &format!("pullPolicy: {policy}\n        command:"))
+}
+
+/// A command of `clusterctl` succeeds, and prints these words.
+fn says(cluster: &Cluster, line: &str, input: &str, words: &[&str]) -> Result<()> {
+    let (succeeded, said) = printed(cluster, line, input)?;
+    ensure!(succeeded && words.iter().all(|word| said.contains(word)), "`{line}` must say {words:?}: {said}");
+    Ok(())
+}
+
+/// A command of `clusterctl` fails, and prints these words.
+fn refuses(cluster: &Cluster, line: &str, input: &str, words: &[&str]) -> Result<()> {
+    let (succeeded, said) = printed(cluster, line, input)?;
+    ensure!(
+        !succeeded && words.iter().all(|word| said.contains(word)),
+        "`{line}` must fail with {words:?}: {said}"
+    );
+    Ok(())
+}
+
+fn printed(cluster: &Cluster, line: &str, input: &str) -> Result<(bool, String)> {
+    let output = cluster.ctl_output(&line.split(' ').collect::<Vec<_>>(), input.as_bytes())?;
+    let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    print!("$ clusterctl {line}\n{said}");
+    Ok((output.status.success(), said))
+}
