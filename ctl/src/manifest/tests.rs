@@ -61,7 +61,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "    containers:",
         "    volumes: []\n    containers:",
-        "9:5: spec.template.volumes: unknown field; known here: containers, restart, stopSignal, stopGrace, nodeSelector",
+        "9:5: spec.template.volumes: unknown field; known here: containers, restart, stopSignal, stopGrace, nodeSelector, shareProcesses",
     ),
     (
         "{cpu: 500m, memory: 64Mi}",
