@@ -5,6 +5,7 @@
 mod bundle;
 mod carried;
 mod checkpoints;
+mod compose;
 mod encryption;
 mod engine;
 mod everyday;

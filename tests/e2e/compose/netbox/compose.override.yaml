@@ -1,0 +1,8 @@
+services:
+  netbox:
+    command: [serve]
+    environment:
+      DEBUG: !reset null
+    ports: !override ["28112:80"]
+  redis-cache:
+    image: redis:7

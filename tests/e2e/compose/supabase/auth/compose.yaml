@@ -1,0 +1,4 @@
+services:
+  auth:
+    image: app:1
+    environment: { NAME: "${AUTH_NAME}" }

@@ -1,0 +1,167 @@
+//! Twenty Compose projects come up in one cluster, and their services reach each other. `tests/e2e/compose` has their files.
+
+use anyhow::{Context, Result, anyhow, ensure};
+use dray_e2e::cluster::{Cluster, Size, repository, with};
+use dray_e2e::wait;
+use std::path::Path;
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// Each project, its published port, and the answer there. `-` stands for something that must not be reached.
+const PROJECTS: [(&str, u16, &str); 20] = [
+    ("wordpress", 28101, "wordpress(PostgreSQL quill)"),
+    ("voting", 28102, "front(vote(PONG) - -)"),
+    ("flask", 28103, "flask-1(PONG)"),
+    ("django", 28104, "django(PostgreSQL)"),
+    ("nextcloud", 28105, "web(fpm installed)"),
+    ("prometheus", 28106, "grafana(prometheus(targets) source)"),
+    ("elk", 28107, "kibana(es-4096)"),
+    ("gitea", 28108, "gitea(own-db written)"),
+    ("mastodon", 28109, "mastodon(PONG to$ot)"),
+    ("airflow", 28110, "flower(scheduler -)"),
+    ("immich", 28111, "photos(learning(small))"),
+    ("netbox", 28112, "netbox(PONG -)"),
+    ("authelia", 28113, "authelia(PONG signed cookie postman - deny)"),
+    ("kafka", 28114, "ui(broker registry)"),
+    ("minio", 28115, "gateway(one two)"),
+    ("swarmpit", 28116, "app(agent)"),
+    ("jitsi", 28117, "jitsi(prosody -)"),
+    ("tailscale", 28118, "tunnel(site(prepared))"),
+    ("searxng", 28119, "searxng(PONG written -)"),
+    ("supabase", 28120, "kong(gotrue mailer -)"),
+];
+
+#[test]
+fn twenty_projects_come_up_and_talk() -> Result<()> {
+    with("compose", Size { schedulers: 1, nodes: 2 }, |cluster| {
+        let scratch = tempfile::tempdir()?;
+        let user = &User { cluster, scratch: scratch.path() };
+        user.prepare()?;
+        std::thread::scope(|scope| {
+            let apply = |some: &[(&str, u16, &str)]| {
+                some.iter().try_for_each(|(name, ..)| user.run(&format!("apply -f {name} --wait")).map(drop))
+            };
+            let threads: Vec<_> = PROJECTS.chunks(5).map(|some| scope.spawn(move || apply(some))).collect();
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
+        })?;
+        for (name, port, answer) in PROJECTS {
+            user.hears(port, answer).context(name)?;
+        }
+        ensure!(user.ask(28199).is_err(), "a port for localhost is open to the network");
+        ensure!(!user.run("get workloads -o yaml")?.contains("quill"), "a workload shows its password");
+        changes(user)?;
+        converted(user)?;
+        mistakes(cluster)?;
+        failed_dependency(cluster)?;
+        // The README's example.
+        std::fs::write(scratch.path().join("port"), "PORT=28121")?;
+        user.run(&format!(
+            "apply -f ../../../examples/compose --env-file {}/port --wait",
+            scratch.path().display()
+        ))?;
+        user.hears(28121, "visit 2")
+    })
+}
+
+/// A project is applied again, built again, given another profile, moved and deleted.
+fn changes(user: &User<'_>) -> Result<()> {
+    for name in ["django", "flask", "authelia"] {
+        let said = user.run(&format!("apply -f {name}"))?;
+        ensure!(said.lines().all(|line| line.ends_with("unchanged")), "{said}");
+    }
+    std::fs::write(user.scratch.join("release"), "RELEASE=2")?;
+    user.run(&format!("apply -f flask --build --env-file {}/release --wait", user.scratch.display()))?;
+    user.hears(28103, "flask-2(PONG)")?;
+    user.run("apply -f airflow/compose.yaml --profile debug --wait")?;
+    user.hears(28110, "flower(scheduler scheduler)")?;
+    user.run("migrate wordpress-wordpress-0 --wait")?;
+    user.hears(28101, "wordpress(PostgreSQL quill)")?;
+    for name in ["django", "nextcloud", "tailscale", "wordpress"] {
+        user.run(&format!("delete -f {name} --volumes --wait"))?;
+    }
+    for kind in ["workloads", "secrets"] {
+        ensure!(!user.run(&format!("get {kind}"))?.contains("wordpress"), "{kind} are left");
+    }
+    Ok(())
+}
+
+/// `convert` prints what `apply` has applied, and secrets only if it is asked for them.
+fn converted(user: &User<'_>) -> Result<()> {
+    ensure!(!user.run("convert -f authelia")?.contains("cookie"), "convert shows a secret");
+    let manifests = user.run("convert -f authelia --show-secrets")?;
+    user.cluster.ctl_with(&["diff", "-f", "-"], manifests.as_bytes()).map(drop)
+}
+
+/// Whoever finds a mistake, the message has the line of the Compose file, and nothing is applied.
+fn mistakes(cluster: &Cluster) -> Result<()> {
+    for (service, wanted) in [
+        ("b: {image: 'app:1', portz: []}", "services.b.portz: unknown key"),
+        ("b: {image: 'app:1', mem_limit: 1k}", "services.b.mem_limit: "),
+        ("b: {image: 'app:1', ports: ['28102:80']}", "services.b.ports[0]: "),
+        ("server: {image: 'app:1'}", "doesn't belong to this project"),
+    ] {
+        let file = format!("services:\n  a: {{image: 'app:1'}}\n  {service}");
+        let said = cluster.ctl_refused(&["apply", "-f", "-", "-p", "photos-immich"], file.as_bytes())?;
+        ensure!(said.contains("stdin:3:") && said.contains(wanted), "{said}");
+    }
+    cluster.ctl_refused(&["get", "workload", "photos-immich-a"], b"").map(drop)
+}
+
+/// A service doesn't start after a failed job. The next `apply` tries the job again.
+fn failed_dependency(cluster: &Cluster) -> Result<()> {
+    let file = b"name: twice
+services:
+  setup: {image: 'app:1', volumes: [/state], command: sh -c '! mkdir /state/tried'}
+  web: {image: 'app:1', depends_on: {setup: {condition: service_completed_successfully}}}";
+    let said = cluster.ctl_refused(&["apply", "-f", "-"], file)?;
+    ensure!(said.contains("depends on twice-setup") && cluster.task("twice-web-0").is_err(), "{said}");
+    cluster.ctl_with(&["apply", "-f", "-", "--wait"], file)?;
+    cluster.ctl_with(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
+}
+
+/// Somebody in the directory of the projects, whose buildah keeps its images in `scratch`.
+struct User<'a> {
+    cluster: &'a Cluster,
+    scratch: &'a Path,
+}
+
+impl User<'_> {
+    /// Makes the images, and what the projects call external.
+    fn prepare(&self) -> Result<()> {
+        let here = self.scratch.display();
+        let storage =
+            format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
+        std::fs::write(self.scratch.join("storage.conf"), storage)?;
+        ["busybox", "redis", "postgres"].into_iter().try_for_each(|image| self.cluster.import(image))?;
+        self.run("image build -t app:1 app")?;
+        self.run("secret create smtp-login --from-literal smtp_login=postman")?;
+        self.run("run -d --name mailer -e NAME=mailer app:1").map(drop)
+    }
+
+    fn run(&self, line: &str) -> Result<String> {
+        let mut command = self.cluster.command(&line.split(' ').collect::<Vec<_>>())?;
+        command.current_dir(repository().join("tests/e2e/compose"));
+        let output = command.env("CONTAINERS_STORAGE_CONF", self.scratch.join("storage.conf")).output()?;
+        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// The last line of the page at a port of the first node, asked from a machine outside of the cluster.
+    fn ask(&self, port: u16) -> Result<String> {
+        let script = format!(
+            "exec 3<>/dev/tcp/10.77.0.11/{port} && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && tail -1 <&3"
+        );
+        self.cluster.ctl(&["local", "exec", "client", "timeout", "20", "bash", "-c", &script])
+    }
+
+    fn hears(&self, port: u16, wanted: &str) -> Result<()> {
+        wait::settled(wanted, SOON, || {
+            let answer = self.ask(port)?;
+            ensure!(answer.trim() == wanted, "port {port} answers {answer:?}");
+            Ok(())
+        })
+    }
+}
