@@ -158,7 +158,6 @@ async fn ensure_image(
         args: wanted.args.iter().map(|(name, value)| format!("{name}={value}")).collect(),
         target: wanted.target.clone(),
         name,
-        // No --layers: the cache of buildah 1.28 overlooks a changed ARG that only an ENV uses.
         options: Vec::new(),
     };
     build(client, &order, out).await.map(Some)

@@ -108,7 +108,9 @@ pub(crate) async fn build(client: &Client, build: &Build, out: &mut Out) -> anyh
         format!("--build-context={name}=container-image://docker-archive:{}", archive.path().display())
     }));
     // Layers of earlier builds are used again. buildah fails at that if a base lacks a part of its history.
-    buildah.arg(format!("--layers={}", bases.iter().all(|base| base.has_full_history)));
+    // buildah 1.28 also overlooks a changed ARG that only an ENV uses, and would return the old image.
+    let reuses_layers = build.args.is_empty() && bases.iter().all(|base| base.has_full_history);
+    buildah.arg(format!("--layers={reuses_layers}"));
     buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
     let status = buildah.stdin(Stdio::null()).stdout(std::io::stderr()).status().await;
     let status = status.context("run buildah, which builds images (on Debian: apt-get install buildah)")?;
