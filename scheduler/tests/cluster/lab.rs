@@ -64,7 +64,7 @@ impl Lab {
         self.addresses.keys().copied().collect()
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 

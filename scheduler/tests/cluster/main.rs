@@ -9,6 +9,7 @@ mod moves;
 mod places;
 mod recovery;
 mod relays;
+mod secrets;
 mod sessions;
 mod speed;
 

@@ -1,0 +1,79 @@
+//! Who gets the values of secrets, and what the schedulers' disks have of them.
+
+use crate::lab::Lab;
+use dray_proto::authority::SECRETS_KEY_FILE;
+use dray_proto::v1 as wire;
+use std::fs;
+use tonic::{Code, Status};
+use wire::node_secrets_client::NodeSecretsClient;
+use wire::secrets_client::SecretsClient;
+
+const KIND: i32 = wire::SecretKind::Secret as i32;
+
+async fn put(lab: &Lab, value: &str) -> Result<(), Status> {
+    let entries = [("password".into(), value.to_owned().into())].into();
+    let request = wire::PutSecretRequest { kind: KIND, name: "db".into(), entries, ..Default::default() };
+    SecretsClient::new(lab.admin(lab.leader().await)).put(request).await.map(drop)
+}
+
+/// Waits until storing a value ends as expected.
+async fn until_put(lab: &Lab, is_expected: fn(&Result<(), Status>) -> bool) {
+    for _ in 0..200 {
+        if is_expected(&put(lab, "hunter2").await) {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    panic!("{:?}", put(lab, "hunter2").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_are_on_no_disk_and_for_no_idle_node() {
+    let mut lab = Lab::prepare(3, 100);
+    fs::write(lab.path(SECRETS_KEY_FILE), [b'a'; 64]).unwrap();
+    lab.ids().into_iter().for_each(|id| lab.run(id));
+    until_put(&lab, Result::is_ok).await;
+    for number in 0..150 {
+        put(&lab, &format!("hunter2-{number}")).await.unwrap();
+    }
+    let source = || wire::SecretSource { kind: KIND, reference: "db/password".into(), pin: None };
+    for id in lab.ids() {
+        let shown = SecretsClient::new(lab.admin(id)).reveal(source()).await.unwrap().into_inner();
+        assert_eq!(shown.entries["password"], "hunter2-149");
+        let node = lab.channel_as("dray://node/node-1", id);
+        let refused = [
+            SecretsClient::new(node.clone()).reveal(source()).await,
+            NodeSecretsClient::new(node).fetch(source()).await,
+        ];
+        assert_eq!(refused.map(|answer| answer.unwrap_err().code()), [Code::PermissionDenied; 2]);
+    }
+
+    lab.kill(3);
+    let disk = text_below(&lab.data_dir(3));
+    assert!(
+        disk.contains("PutSecret") && disk.contains("\"former\""),
+        "the search sees no log, or no snapshot"
+    );
+    for form in ["hunter2", "aHVudGVy", "104,117,110,116"] {
+        assert!(!disk.contains(form), "the disk has {form}");
+    }
+
+    fs::write(lab.path(SECRETS_KEY_FILE), [b'b'; 64]).unwrap();
+    lab.run(3);
+    until_put(&lab, |put| put.as_ref().is_err_and(|refused| refused.message().contains("same secrets.key")))
+        .await;
+}
+
+/// All files below a directory, and what they have compressed.
+fn text_below(path: &std::path::Path) -> String {
+    const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+    if path.is_dir() {
+        return fs::read_dir(path).unwrap().map(|entry| text_below(&entry.unwrap().path())).collect();
+    }
+    let (bytes, mut unpacked) = (fs::read(path).unwrap(), Vec::new());
+    if let Some(start) = bytes.windows(4).position(|four| four == ZSTD_MAGIC) {
+        // What follows the frame is an error to the decoder.
+        let _ = zstd::stream::copy_decode(&bytes[start..], &mut unpacked);
+    }
+    String::from_utf8_lossy(&[bytes, unpacked].concat()).into()
+}
