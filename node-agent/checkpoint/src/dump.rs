@@ -32,7 +32,6 @@ use crate::error::chain;
 use crate::freezer::{Freezer, FreezerError};
 use crate::locks::Looking;
 use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
-use crate::mount_point;
 use crate::sockets::{self, SocketError};
 use crate::watches;
 use crate::withhold::{self, Carried};
@@ -234,11 +233,9 @@ fn heal(freezer: &Freezer) -> Result<(), DumpError> {
     sockets::leave_repair(freezer).map(drop).map_err(DumpError::Heal)
 }
 
-/// The request to CRIU. `watched` has the paths of the files that the container watches.
+/// The request to CRIU. `watched` has the paths of the files that the container watches. Pure.
 fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Request {
-    let external = |path: &PathBuf| {
-        format!("mnt[{}]:{}", mount_point::resolve(spec.init, path).display(), mount_key(path))
-    };
+    let external = |path: &PathBuf| format!("mnt[{}]:{}", path.display(), mount_key(path));
     let options = Options {
         images_dir_fd: images,
         work_dir_fd: Some(logs),

@@ -28,7 +28,6 @@ pub mod inject;
 pub mod locks;
 pub mod manifest;
 #[cfg(target_arch = "x86_64")]
-pub mod mount_point;
 pub mod pager;
 pub mod pages;
 pub mod preflight;

@@ -10,7 +10,6 @@ use agent_core::converge::Files;
 use anyhow::{Context as _, Result};
 use container_checkpoint::Freezer;
 use container_checkpoint::files::{Reading, Source, State};
-use container_checkpoint::mount_point;
 use container_runtime::{Backing, Container};
 use container_volume::Frozen;
 use dray_model::ids::InstanceId;
@@ -49,10 +48,7 @@ impl Trees {
         for subject in subject.all() {
             for external in subject.state.externals.iter().filter(|e| e.backing == Backing::Tmpfs) {
                 let root = format!("/proc/{}/root", subject.spec.init);
-                let tmpfs = Source::open_tmpfs(
-                    Path::new(&root),
-                    &mount_point::resolve(subject.spec.init, &external.path),
-                )?;
+                let tmpfs = Source::open_tmpfs(Path::new(&root), &external.path)?;
                 trees.push((Archive::Tmpfs(external.path.clone()).of(subject.member.companion()), tmpfs));
             }
         }

@@ -61,8 +61,6 @@ pub enum PreflightError {
 /// # Errors
 /// When the container has ended, or can't be looked at.
 pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
-    let mounts: &[PathBuf] =
-        &mounts.iter().map(|path| crate::mount_point::resolve(init, path)).collect::<Vec<_>>();
     let mut report = look(init, freezer, mounts)?;
     for _look in 1..LOOKS {
         if report.blockers.is_empty() {
