@@ -193,6 +193,8 @@ struct VolumeMount {
     copies: u32,
     #[serde(default = "spec::VolumeMount::default_copy_every", with = "duration")]
     copy_every: Duration,
+    #[serde(default, skip_serializing_if = "is_default")]
+    from_image: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -536,6 +538,7 @@ mod tests {
                 mount_path: "/data".into(),
                 size: MemoryBytes(1 << 30),
                 copies: 2,
+                from_image: true,
                 copy_every: Duration::from_secs(10),
             }],
             host_paths: vec![spec::HostPath {

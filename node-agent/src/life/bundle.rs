@@ -4,7 +4,7 @@
 
 use super::Life;
 use super::sandbox::{behind_links, confine, id_map};
-use crate::instance::{Contents, Member, open_volumes, runtime_id};
+use crate::instance::{Contents, Member, fill_volumes, open_volumes, runtime_id};
 use crate::machine::{Config, Machine};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_image::{Files, ImageConfig};
@@ -46,6 +46,9 @@ pub(super) async fn bundle(
         mounts.extend(provided.mounts);
         let own = Overrides { mounts, ..overrides(&container, &image, &own_id) };
         let files = Files::new(&layers);
+        if contents == Contents::Here {
+            fill_volumes(machine, &own_id, &container, files)?;
+        }
         let spec = build_spec(&Default::default(), &confine(own, &container, files))?;
         let idmap = Some(id_map(base, user.as_deref(), files)?);
         let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);

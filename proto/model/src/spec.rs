@@ -325,6 +325,9 @@ pub struct VolumeMount {
         with = "duration"
     )]
     pub copy_every: Duration,
+    /// Whether an empty volume gets what the image has at its path, before the container starts.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub from_image: bool,
 }
 
 impl VolumeMount {

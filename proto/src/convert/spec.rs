@@ -337,6 +337,7 @@ impl From<spec::VolumeMount> for wire::VolumeMount {
         wire::VolumeMount {
             name: volume.name,
             mount_path: volume.mount_path,
+            from_image: volume.from_image,
             size_bytes: volume.size.0,
             copies: volume.copies,
             copy_every_ms: millis(volume.copy_every),
@@ -353,6 +354,7 @@ impl From<wire::VolumeMount> for spec::VolumeMount {
         spec::VolumeMount {
             name: volume.name,
             mount_path: volume.mount_path,
+            from_image: volume.from_image,
             size,
             copies: if volume.copies == 0 { spec::VolumeMount::default_copies() } else { volume.copies },
             copy_every: duration(volume.copy_every_ms, spec::VolumeMount::default_copy_every()),

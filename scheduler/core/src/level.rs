@@ -161,5 +161,6 @@ fn needed_by(spec: &WorkloadSpec) -> Level {
 fn needs_fifth_level(container: &Container) -> bool {
     let Container { init, pull_policy, stdin, tty, limits, tmpfs, security, .. } = container;
     let is_plain = is_default(pull_policy) && is_default(limits) && is_default(security) && tmpfs.is_empty();
-    *init || *stdin || *tty || !is_plain || container.sources().next().is_some()
+    let fills = container.volumes.iter().any(|volume| volume.from_image);
+    fills || *init || *stdin || *tty || !is_plain || container.sources().next().is_some()
 }

@@ -156,9 +156,12 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         return Err(definition.remark("not supported: the service would begin with an empty volume instead of the external one. Remove `external`, and copy the data in with `clusterctl cp`"));
     }
     let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);
+    if !matches!(mount.source, Source::Empty(_)) && !node.is_on("volume.nocopy")? {
+        volume.set("fromImage", node.with_plain(true));
+    }
     match definition.find("x-dray") {
         Some(extra) => merge(&mut volume, extra.clone()),
-        None => cx.report.note(definition, "becomes a volume in the cluster that begins empty and holds 10Gi; `x-dray: { size: 50Gi }` sets another size"),
+        None => cx.report.note(definition, "becomes a volume in the cluster that holds 10Gi, without the data that Docker may have; `x-dray: { size: 50Gi }` sets another size"),
     }
     if mount.read_only {
         cx.report.note(

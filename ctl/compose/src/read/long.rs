@@ -100,11 +100,11 @@ fn volume(item: &mut Node) -> Result {
         for option in options.split(',') {
             match option {
                 "ro" => long.set("read_only", item.with_plain(true)),
+                "nocopy" => long.set("volume.nocopy", item.with_plain(true)),
                 "shared" | "rshared" | "slave" | "rslave" => {
                     long.set("bind.propagation", item.with_text(option))
                 }
-                "rw" | "z" | "Z" | "nocopy" | "cached" | "delegated" | "consistent" | "private"
-                | "rprivate" => {}
+                "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" => {}
                 _ => return Err(item.remark(format!("{option:?} is no option of a volume; write ro or rw"))),
             }
         }

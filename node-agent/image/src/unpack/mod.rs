@@ -8,6 +8,7 @@
 //! whiteouts in overlayfs' own form, so that only overlayfs as the host's root mounts it (`trusted.` attributes).
 //! Layers are shared by all images that have the same diff id. What depends on the other layers of an image is in [`stack`].
 
+mod copy;
 mod entry;
 mod layer;
 mod sparse;

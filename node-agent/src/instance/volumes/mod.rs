@@ -11,6 +11,7 @@
 //! Only [`discard`] removes a volume that is complete, and only the log asks for that.
 
 pub(crate) mod early;
+pub(crate) mod fill;
 
 use crate::machine::{Machine, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};

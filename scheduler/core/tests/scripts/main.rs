@@ -16,6 +16,7 @@ use dray_model::checkpoint::CHAIN_MAX;
 /// Scripts whose logs are kept for `tests/levels.rs`. Together they have every kind of entry.
 const RECORDED: &[&str] = &[
     "secrets",
+    "pausing",
     "departing",
     "checkpoints",
     "images",

@@ -16,6 +16,7 @@ const ROOT: &str = r"
     chmod 4755 suid/busybox
     printf 'root:x:0:0::/:/bin/sh\napp:x:1000680000:1000680000::/home/app:/bin/sh\n' >etc/passwd
     echo kept >opt/old/inner/file
+    mkdir -p seed/below && echo sown >seed/below/file && ln -s /nowhere seed/link && chown -R 70000 seed && chmod 750 seed
     chown 1000680000:197121 home/app && chmod 700 home/app
     ln -s ../run var/run && ln -s ../run/resolve/stub.conf etc/resolv.conf
 ";
@@ -35,6 +36,7 @@ const PINGS: &str =
     "for dir in bin suid caps; do /$dir/busybox ping -c 1 127.0.0.1 >/dev/null 2>&1 && echo $dir; done; true";
 
 const LOCKED: &str = "command: [sleep, '9999'], user: '70000', workingDir: /work, tmpfs: [{mountPath: /tmp}],
+    volumes: [{name: seed, mountPath: /seed, size: 16Mi, fromImage: true}],
     security: {readOnlyRoot: true, noNewPrivileges: true, dropCapabilities: [ALL], addCapabilities: [NET_RAW]}";
 
 #[test]
@@ -91,6 +93,10 @@ fn locked(cluster: &Cluster, task: &str) -> Result<()> {
         task,
         &[
             ("id -u; pwd", "70000 /work"),
+            (
+                "cd /seed; touch own; stat -c %u:%a .; cat below/file; readlink link",
+                "70000:750 sown /nowhere",
+            ),
             ("touch /file /tmp/file", "touch: /file: Read-only file system"),
             ("grep -E 'CapBnd|NoNewPrivs' /proc/1/status", "CapBnd: 0000000000002000 NoNewPrivs: 1"),
             (PINGS, ""),

@@ -1,0 +1,53 @@
+//! Copies a directory out of an image. The files pass through a tar stream, so that they are written as safely as a layer is.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::{fs, thread};
+
+use super::{LayerError, UnpackLimits, layer};
+use crate::files::Files;
+
+impl Files<'_> {
+    /// Gives the directory `to` the owner, the mode, and the files, links and directories of the image's directory `from`. Does
+    /// nothing if the image has no such directory. Nobody else may write to `to` meanwhile.
+    pub fn copy_directory(&self, from: &Path, to: &Path) -> Result<(), LayerError> {
+        if !self.metadata(from).is_some_and(|found| found.is_dir()) {
+            return Ok(());
+        }
+        let (reader, writer) = io::pipe().map_err(LayerError::Begin)?;
+        thread::scope(|scope| {
+            let packing = scope.spawn(|| self.pack(&self.resolve(from, &[]), writer));
+            layer::unpack(reader, to, &UnpackLimits::default())?;
+            packing
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                .map_err(LayerError::Archive)
+        })
+    }
+
+    fn pack(&self, from: &Path, to: impl Write) -> io::Result<()> {
+        let mut archive = tar::Builder::new(to);
+        archive.follow_symlinks(false);
+        let mut left = vec![PathBuf::from(".")];
+        while let Some(path) = left.pop() {
+            let sources = self.sources(&from.join(&path));
+            // A higher layer has deleted the file.
+            let Some(top) = sources.first() else { continue };
+            let kind = top.symlink_metadata()?.file_type();
+            if kind.is_dir() {
+                let mut children = BTreeSet::new();
+                for dir in &sources {
+                    for entry in fs::read_dir(dir)? {
+                        children.insert(path.join(entry?.file_name()));
+                    }
+                }
+                left.extend(children);
+            }
+            if kind.is_dir() || kind.is_file() || kind.is_symlink() {
+                archive.append_path_with_name(top, &path)?;
+            }
+        }
+        archive.finish()
+    }
+}

@@ -1,0 +1,42 @@
+//! Gives empty volumes what the image has at their paths (`fromImage`).
+
+use super::{Home, volumes};
+use crate::machine::Machine;
+use anyhow::{Context as _, Result};
+use container_image::Files;
+use container_runtime::replace_file_durably;
+use container_volume::sync_parent;
+use dray_model::ids::InstanceId;
+use dray_model::spec::{Container, VolumeMount};
+use std::fs::{self, File};
+
+/// Fills a container's mounted volumes. No container of the task may run.
+pub(crate) fn fill_volumes(
+    machine: &Machine,
+    id: &InstanceId,
+    container: &Container,
+    image: Files<'_>,
+) -> Result<()> {
+    let homes = volumes(machine, id)?;
+    for wanted in &container.volumes {
+        let Some(home) = homes.get(&wanted.name) else { continue };
+        fill(home, &container.name, wanted, image)
+            .with_context(|| format!("fill volume {} from the image", wanted.name))?;
+    }
+    Ok(())
+}
+
+fn fill(home: &Home, container: &str, wanted: &VolumeMount, image: Files<'_>) -> Result<()> {
+    // This file says that a copy was interrupted. It must be gone before the container writes anything of its own.
+    let unfinished = home.0.join(format!("filling-{container}"));
+    if wanted.from_image && (unfinished.exists() || fs::read_dir(home.files())?.next().is_none()) {
+        replace_file_durably(&unfinished, &[])?;
+        image.copy_directory(wanted.mount_path.as_ref(), &home.files())?;
+        rustix::fs::syncfs(File::open(home.files())?)?;
+    }
+    if unfinished.exists() {
+        fs::remove_file(&unfinished)?;
+        sync_parent(&unfinished)?;
+    }
+    Ok(())
+}
