@@ -444,7 +444,7 @@ fn what_can_be_deleted_is_and_the_rest_is_named() {
     assert_eq!((code, out.as_str()), (1, "workload/a deleted\nworkload/c deleted\n"));
     assert_eq!(err, "error: there is no workload b (UnknownWorkload)\n");
     let (code, _, err) = schedulers.run("delete task a-0");
-    let why = "error: a task can't be deleted; these can: workloads, nodes, checkpoints, images, volumes\n";
+    let why = "error: a task can't be deleted; these can: workloads, nodes, checkpoints, images, volumes, secrets, configs\n";
     assert_eq!((code, err.as_str()), (2, why));
 }
 
