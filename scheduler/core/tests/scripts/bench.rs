@@ -95,6 +95,7 @@ impl Bench {
     /// unvolume VOLUME, attach VOLUME TO  gives one up; gives it another name [delete NAME volumes=yes]
     ///                                    [at-once= min-ready= failing=rollback|pause]
     /// secret NAME KEY:NUMBER,.. [mode=Merge|Create], unsecret NAME, pins, fetches NODE NAME/KEY [apply NAME file=NAME/KEY live=NAME/KEY]
+    /// manifest NAME JSON                 applies a spec that is written as in the log
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=]
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
@@ -171,6 +172,10 @@ impl Bench {
                 spec: Box::new(spec(words)),
                 etag,
             },
+            "manifest" => {
+                let spec = serde_json::from_str(&words.rest(2)).unwrap();
+                Op::ApplyWorkload { name: words.at(1).parse().unwrap(), labels: Labels::new(), spec, etag }
+            }
             "scale" => {
                 let replicas = words.at(2).parse().unwrap();
                 Op::ScaleWorkload { name: words.at(1).parse().unwrap(), replicas, etag }

@@ -17,6 +17,7 @@ use dray_model::checkpoint::CHAIN_MAX;
 const RECORDED: &[&str] = &[
     "secrets",
     "pausing",
+    "several",
     "departing",
     "checkpoints",
     "images",
@@ -74,6 +75,7 @@ macro_rules! scripts {
 }
 
 scripts!(
+    several,
     secrets,
     network,
     placing,
