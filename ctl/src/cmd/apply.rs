@@ -15,7 +15,7 @@ use crate::output::{Format, Out, diff, word};
 use dray_compose::Project;
 use dray_proto::status::details;
 use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutMode};
+use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutSecretRequest};
 use std::process::ExitCode;
 use tonic::Code;
 
@@ -98,7 +98,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     if args.dry_run || documents.len() + secrets.len() > 1 {
         responses = check(&client, &documents, &secrets).await?;
     }
-    let mut objects = store(args, &client, &secrets, out).await?;
+    let mut objects = store(args, &client, (&secrets, &documents), out).await?;
     if args.dry_run {
         for response in &responses {
             report(args, response, out)?;
@@ -145,7 +145,7 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> any
     let responses = check(&client, &documents, &secrets).await?;
     let mut differs = false;
     for document in &secrets {
-        let response = secret::put(&client, document, PutMode::Replace, true).await?;
+        let response = secret::put(&client, secret::request(document, true)).await?;
         if response.change() != wire::Change::Unchanged {
             secret::report(&document.id, &response, true, out)?;
             differs = true;
@@ -165,7 +165,7 @@ async fn check(
 ) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
     let mut assumed = Vec::new();
     for document in secrets {
-        assumed.extend(secret::put(client, document, PutMode::Replace, true).await?.secret);
+        assumed.extend(secret::put(client, secret::request(document, true)).await?.secret);
     }
     let (mut responses, mut found) = (Vec::new(), Vec::new());
     for document in documents {
@@ -213,12 +213,17 @@ async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow:
 async fn store(
     args: &Args,
     client: &Client,
-    secrets: &[SecretDocument],
+    (secrets, workloads): (&[SecretDocument], &[Document]),
     out: &mut Out,
 ) -> anyhow::Result<Vec<Object>> {
+    // Each workload gets one revision, when its turn comes. A dry run stores nothing, so the secret must say who would follow.
+    let applied = workloads.iter().filter(|_| !args.dry_run);
+    let deferred: Vec<_> = applied.map(|document| document.manifest.metadata.name.clone()).collect();
     let mut stored = Vec::new();
     for document in secrets {
-        let response = secret::put(client, document, PutMode::Replace, args.dry_run).await?;
+        let request =
+            PutSecretRequest { deferred: deferred.clone(), ..secret::request(document, args.dry_run) };
+        let response = secret::put(client, request).await?;
         if args.output.is_for_people() {
             secret::report(&document.id, &response, args.dry_run, out)?;
         }

@@ -114,7 +114,8 @@ pub(crate) async fn run(kind: Kind, args: &Args, client: &Client, out: &mut Out)
     };
     let secret =
         SecretDocument { id: SecretId { kind, name: args.name.clone() }, entries: args.values.read()? };
-    let response = put(client, &secret, mode, args.dry_run).await?;
+    let response =
+        put(client, PutSecretRequest { mode: mode.into(), ..request(&secret, args.dry_run) }).await?;
     match response.secret.clone().filter(|_| !args.output.is_for_people()) {
         Some(stored) => out.objects(&[stored.into()], style(args.output), true)?,
         None => report(&secret.id, &response, args.dry_run, out)?,
@@ -122,23 +123,22 @@ pub(crate) async fn run(kind: Kind, args: &Args, client: &Client, out: &mut Out)
     Ok(ExitCode::SUCCESS)
 }
 
-/// Stores a secret's values in the cluster.
-pub(super) async fn put(
-    client: &Client,
-    secret: &SecretDocument,
-    mode: PutMode,
-    validate_only: bool,
-) -> anyhow::Result<PutSecretResponse> {
-    let request = PutSecretRequest {
+/// The request that gives a secret exactly these values.
+pub(super) fn request(secret: &SecretDocument, validate_only: bool) -> PutSecretRequest {
+    PutSecretRequest {
         kind: wire::SecretKind::from(secret.id.kind).into(),
         name: secret.id.name.clone(),
         entries: secret.entries.iter().map(|(key, value)| (key.clone(), value.clone().into())).collect(),
-        mode: mode.into(),
         request_id: request_id(),
         validate_only,
-    };
+        ..Default::default()
+    }
+}
+
+/// Stores a secret's values in the cluster.
+pub(super) async fn put(client: &Client, request: PutSecretRequest) -> anyhow::Result<PutSecretResponse> {
     let stored = client.call(async |channel| SecretsClient::new(channel).put(request.clone()).await).await;
-    stored.with_context(|| format!("store {}", secret.id))
+    stored.with_context(|| format!("store the values of {}", request.name))
 }
 
 /// Prints whether a secret has changed, and what follows from that.

@@ -94,6 +94,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
     match op {
         Op::ApplyWorkload { name, labels, spec, etag } => {
             workloads::apply(state, name, labels, spec, etag.as_deref())
+                .map(|reply| secrets::catch_up(state, name, reply))
         }
         Op::ScaleWorkload { name, replicas, etag } => {
             workloads::scale(state, name, *replicas, etag.as_deref())
@@ -134,7 +135,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             images::import(state, node, reference, digest, *size_bytes)
         }
         Op::DeleteImage { reference } => images::delete(state, reference),
-        Op::PutSecret { id, values, mode } => secrets::put(state, id, values, *mode),
+        Op::PutSecret { id, values, mode, deferred } => secrets::put(state, id, (values, *mode), deferred),
         Op::DeleteSecret { id } => secrets::delete(state, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let aim = match (target, chosen) {

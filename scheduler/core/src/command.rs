@@ -229,6 +229,8 @@ pub enum Op {
         values: Values,
         /// What happens if the secret exists.
         mode: PutMode,
+        /// Workloads that get no revision now, because the user applies them next.
+        deferred: BTreeSet<WorkloadName>,
     },
     /// Deletes a secret that nothing uses.
     DeleteSecret {

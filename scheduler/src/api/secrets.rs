@@ -1,6 +1,6 @@
 //! The services `Secrets`, for users, and `NodeSecrets`, for agents. No error and no log line here contains a value.
 
-use super::error::of_refusal;
+use super::error::{of_refusal, parsed};
 use super::workloads::render_change;
 use super::{Api, WriteOptions, gone};
 use crate::auth;
@@ -25,6 +25,8 @@ impl Secrets for Api {
         let mode = request.mode().try_into()?;
         let id = SecretId { kind: request.kind().try_into()?, name: request.name };
         let entries: Entries = request.entries.into_iter().map(|(key, value)| (key, value.into())).collect();
+        let deferred =
+            request.deferred.iter().map(|name| parsed(name, "deferred")).collect::<Result<_, _>>()?;
         let violations = secret_violations(&id, &entries);
         if !violations.is_empty() {
             return Err(Invalid { violations }.into());
@@ -32,11 +34,12 @@ impl Secrets for Api {
         let values = self.cluster.vault().seal(&id, &entries)?;
         self.check_keys().await?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let answer = self.write(Op::PutSecret { id: id.clone(), values, mode }, options, |state, reply| {
-            let Reply::Secret { change, effects } = reply else { return None };
-            let secret = Some(shown(state, state.secret(&id)?));
-            Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
-        });
+        let answer =
+            self.write(Op::PutSecret { id: id.clone(), values, mode, deferred }, options, |state, reply| {
+                let Reply::Secret { change, effects } = reply else { return None };
+                let secret = Some(shown(state, state.secret(&id)?));
+                Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
+            });
         answer.await?.map(Response::new).ok_or_else(|| gone(&id.to_string()))
     }
 

@@ -1,16 +1,17 @@
 //! Stores and deletes secrets, and lets workloads follow when a value changes. The values are encrypted already.
 
 use super::updates::put_revision;
-use super::workloads::note;
+use super::workloads::{note, updated};
 use crate::outcome::{Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::Workload;
 use dray_model::event::Level;
 use dray_model::secret::{Kind, OnChange, PutMode, Sealed, SecretId, Source, Values};
 use dray_model::spec::{EnvVar, Template, WorkloadSpec};
 use dray_model::update::Origin;
 use dray_model::validate::{SECRET_BYTES_MAX, Violation};
+use dray_model::{Workload, WorkloadName};
+use std::collections::BTreeSet;
 
 /// Most bytes of one secret as it is stored: base64, and room for keys, nonces and tags.
 const STORED_BYTES_MAX: usize = SECRET_BYTES_MAX * 3 / 2;
@@ -32,7 +33,12 @@ impl Difference<'_> {
     }
 }
 
-pub(super) fn put(state: &mut State, id: &SecretId, given: &Values, mode: PutMode) -> Result<Reply, Refusal> {
+pub(super) fn put(
+    state: &mut State,
+    id: &SecretId,
+    (given, mode): (&Values, PutMode),
+    deferred: &BTreeSet<WorkloadName>,
+) -> Result<Reply, Refusal> {
     let known = state.secret(id).map(|secret| secret.values.clone());
     let (exists, old) = (known.is_some(), known.unwrap_or_default());
     let mut new = match mode {
@@ -53,7 +59,7 @@ pub(super) fn put(state: &mut State, id: &SecretId, given: &Values, mode: PutMod
     let change = if exists { WorkloadChange::Updated } else { WorkloadChange::Created };
     state.put_secret(id, new.clone());
     state.event(Level::Info, id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
-    let effects = follow_all(state, &Difference { id, old: &old, new: &new });
+    let effects = follow_all(state, &Difference { id, old: &old, new: &new }, deferred);
     state.forget_former_values(id);
     Ok(Reply::Secret { change, effects })
 }
@@ -67,6 +73,22 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> Result<Reply, Refusal>
     state.remove_secret(id);
     state.event(Level::Info, id.to_string(), "Deleted", "all values are deleted".into());
     Ok(Reply::Done)
+}
+
+/// Gives a workload that was just applied the present values, if it still has earlier ones: its revision was deferred, or rolled
+/// back. Returns the answer to the whole request.
+pub(super) fn catch_up(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
+    let Some(workload) = state.workload(name).filter(|workload| !workload.spec.kind.ends()).cloned() else {
+        return reply;
+    };
+    let present = state.template(name, workload.revision);
+    let template = present.map(|present| state.with_secrets_pinned(&present.without_pins()));
+    match (template.and_then(|template| revise(state, &workload, template)), reply) {
+        (Some(_), Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. }) => {
+            updated(workload.spec, warnings)
+        }
+        (_, reply) => reply,
+    }
 }
 
 /// Refuses a template that names a secret or a key that doesn't exist.
@@ -153,7 +175,11 @@ fn check_size(values: &Values) -> Result<(), Refusal> {
 }
 
 /// Returns what becomes of each workload.
-fn follow_all(state: &mut State, difference: &Difference<'_>) -> Vec<String> {
+fn follow_all(
+    state: &mut State,
+    difference: &Difference<'_>,
+    deferred: &BTreeSet<WorkloadName>,
+) -> Vec<String> {
     let uses =
         |workload: &&Workload| workload.spec.template.sources().any(|source| source.id == *difference.id);
     let users: Vec<Workload> =
@@ -161,25 +187,28 @@ fn follow_all(state: &mut State, difference: &Difference<'_>) -> Vec<String> {
     let mut effects = Vec::new();
     for workload in users {
         let name = &workload.name;
+        if state.repin(name, |template| difference.repinned(template, OnChange::Update)) {
+            effects.push(format!("workload/{name} gets the new files while it runs"));
+        }
+        if deferred.contains(name) {
+            continue;
+        }
         let ours = workload.spec.template.sources().filter(|source| source.id == *difference.id);
         for gone in ours.filter(|source| source.fingerprint(difference.new).is_none()) {
             effects
                 .push(format!("workload/{name} keeps the last value of {}, which is gone", gone.reference()));
         }
-        if state.repin(name, |template| difference.repinned(template, OnChange::Update)) {
-            effects.push(format!("workload/{name} gets the new files while it runs"));
-        }
-        effects.extend(revise(state, &workload, difference));
+        let present = state.template(name, workload.revision);
+        let template = present.map(|present| difference.repinned(present, OnChange::Restart));
+        effects.extend(template.and_then(|template| revise(state, &workload, template)));
     }
     effects
 }
 
-/// Makes a revision that differs from the present one in nothing but the changed values.
-fn revise(state: &mut State, old: &Workload, difference: &Difference<'_>) -> Option<String> {
+/// Makes a revision of a template whose pins differ from the present one's. Returns what becomes of the workload.
+fn revise(state: &mut State, old: &Workload, template: Template) -> Option<String> {
     let name = &old.name;
-    let present = state.template(name, old.revision)?;
-    let template = difference.repinned(present, OnChange::Restart);
-    if template == **present {
+    if template == **state.template(name, old.revision)? {
         return None;
     }
     // A new revision of a job would be another run.
@@ -189,6 +218,6 @@ fn revise(state: &mut State, old: &Workload, difference: &Difference<'_>) -> Opt
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     state.keep_template(name, revision, template.into());
     put_revision(state, old, Workload { revision, etag, ..old.clone() }, Origin::Apply);
-    note(state, name, "Updated", format!("revision: {revision}, because {} has changed", difference.id));
+    note(state, name, "Updated", format!("revision: {revision}, because a secret or a config has changed"));
     Some(format!("workload/{name} is updated to revision {revision}"))
 }

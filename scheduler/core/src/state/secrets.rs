@@ -53,7 +53,10 @@ impl State {
 
     /// Pretends that a secret has these keys. Only for a copy of the state in which a request is rehearsed.
     pub fn assume_secret(&mut self, id: &SecretId, keys: &[String]) {
-        self.put_secret(id, keys.iter().map(|key| (key.clone(), Sealed::default())).collect());
+        let present = |key| Some(self.secret(id)?.values.get(key)?.fingerprint);
+        let value = |key| Sealed { fingerprint: present(key).unwrap_or_default(), ..Sealed::default() };
+        let values = keys.iter().map(|key| (key.clone(), value(key))).collect();
+        self.put_secret(id, values);
     }
 
     /// Gives a secret these values. It keeps the earlier ones until [`State::forget_former_values`].
@@ -98,7 +101,7 @@ impl State {
     }
 
     /// A template whose sources mean for ever what they mean now.
-    pub(super) fn with_secrets_pinned(&self, template: &Template) -> Template {
+    pub(crate) fn with_secrets_pinned(&self, template: &Template) -> Template {
         template.with_pins(|source, _| source.fingerprint(self.secret(&source.id)?.version(source)?))
     }
 }

@@ -20,7 +20,13 @@ pub(crate) fn op(words: &Words<'_>) -> Op {
     };
     let pairs = words.at(2).split(',').map(|pair| pair.split_once(':').unwrap());
     let mode = serde_json::from_value(words.key("mode").unwrap_or("Replace").into()).unwrap();
-    Op::PutSecret { id, values: pairs.map(|(key, value)| (key.into(), sealed(value))).collect(), mode }
+    let deferred = words.key("deferred").into_iter().map(|name| name.parse().unwrap()).collect();
+    Op::PutSecret {
+        id,
+        values: pairs.map(|(key, value)| (key.into(), sealed(value))).collect(),
+        mode,
+        deferred,
+    }
 }
 
 pub(crate) fn files(words: &Words<'_>) -> Vec<File> {
