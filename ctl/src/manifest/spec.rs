@@ -166,6 +166,8 @@ struct Container {
     live: Option<Probe>,
     #[serde(default, skip_serializing_if = "is_default")]
     init: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    awaited: bool,
     #[serde(default, with = "PullPolicy", skip_serializing_if = "is_default")]
     pull_policy: image::PullPolicy,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -517,6 +519,7 @@ mod tests {
                 },
             ],
             init: true,
+            awaited: true,
             stdin: true,
             tty: true,
             pull_policy: image::PullPolicy::Always,

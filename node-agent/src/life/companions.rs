@@ -14,7 +14,7 @@ use super::{Life, lease, model_exit};
 use crate::handle::Message;
 use crate::instance::{ContainerName, Member, active, cause, live, members, note_cause, runtime_id};
 use crate::machine::Machine;
-use crate::probe::{recall, standing};
+use crate::probe::{Examiner, Turns, recall, standing, until_ready};
 use agent_core::Event;
 use agent_core::health::Standing;
 use agent_core::several::{Cause, ends_task};
@@ -72,20 +72,32 @@ async fn start_one(life: &Life, task: &TaskAssignment, Plan { member, is_init, b
         Ok(container)
     };
     let container = life.make(&member.instance, start).await?;
-    if is_init { await_init(life, member, &container).await } else { Ok(()) }
+    let (_, own) = Member::named(&member.instance, task, &member.name)?;
+    if is_init || own.template.container().awaited {
+        wait_for(life, member, &container, &own).await
+    } else {
+        Ok(())
+    }
 }
 
-async fn await_init(life: &Life, member: Member, container: &Container) -> Result<()> {
-    let id = member.instance.clone();
+/// Waits until an init container has ended, or until an awaited container is ready. `own` has only this container.
+async fn wait_for(life: &Life, member: Member, container: &Container, own: &TaskAssignment) -> Result<()> {
+    let (id, is_init) = (member.instance.clone(), own.template.container().init);
     life.node.tell(Message::Containers(id.clone())).await;
     let (tell, ended) = oneshot::channel();
     listen(member.clone(), container, Run::now(life, &id)?, |_, ended| drop(tell.send(ended)))?;
-    let (exit, reason) = ended.await?;
+    // A task that is starting doesn't move, so the probe needn't take turns with a move.
+    let examiner = Examiner::new(&life.machine, &life.node, &Turns::default());
+    let (exit, reason) = tokio::select! {
+        // A question under way ends when it is dropped. The container's end is watched again when the task runs.
+        ready = until_ready(&examiner, &member, own), if !is_init => return ready,
+        ended = ended => ended?,
+    };
     let note = move |machine: &Machine| {
-        if exit.success() {
+        if exit.success() && is_init {
             return member.note_finished(machine, &exit);
         }
-
+        anyhow::ensure!(!exit.success(), "has ended before it was ready");
         let cause = Cause { container: member.name, exit, reason };
         note_cause(machine, &member.instance, &cause)?;
         live(machine, &member.instance)?.0.kill_all()?;

@@ -110,6 +110,25 @@ pub(crate) async fn admit(machine: &Machine, id: &InstanceId, task: &TaskAssignm
     all
 }
 
+/// Asks a container of a task that is starting until it is ready. Fails when its probe has failed too often.
+pub(crate) async fn until_ready(examiner: &Examiner, member: &Member, own: &TaskAssignment) -> Result<()> {
+    let probes = Probes { live: None, ..probes(&examiner.machine, own).await? };
+    let Some(probe) = &probes.ready else { return Ok(()) };
+    let mut checkup = Checkup::begin(unix_ms());
+    loop {
+        if let Some(answer) = ask(examiner, member, own, probe).await {
+            checkup.hear(Role::Ready, probe, answer, unix_ms());
+        }
+        match checkup.standing(&probes) {
+            Standing::Ready => return Ok(()),
+            Standing::Ill { why } => anyhow::bail!(why),
+            Standing::Unready { .. } => {
+                tokio::time::sleep(checkup.pause(Role::Ready, probe, unix_ms())).await
+            }
+        }
+    }
+}
+
 /// The containers that are asked: all but the init containers.
 fn asked(id: &InstanceId, task: &TaskAssignment) -> impl Iterator<Item = (Member, TaskAssignment)> + use<> {
     Member::all_of(id, task).into_iter().filter(|(_, own)| !own.template.container().init)

@@ -281,6 +281,9 @@ pub struct Container {
     /// Whether the container runs to its end before the others start.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub init: bool,
+    /// Whether the container must be ready before the next one starts.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub awaited: bool,
     /// When the image is pulled from its registry.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub pull_policy: PullPolicy,

@@ -86,6 +86,22 @@ impl<'a> Group<'a> {
         service.ends && !(self.is_job() && self.names().last() == Some(&service.name))
     }
 
+    /// Whether another member starts only when this one is healthy.
+    pub(super) fn is_awaited(&self, service: &Service<'_>) -> bool {
+        let mut needs = self.active().flat_map(|other| &other.dependencies);
+        !service.ends && needs.any(|need| need.on == service.name && need.condition == Condition::Healthy)
+    }
+
+    /// The members in the order of a manifest. A task's first container starts last.
+    pub(super) fn containers(&self) -> Vec<&'a Service<'a>> {
+        let mut all: Vec<_> = self.active().collect();
+        let has_order = all.iter().any(|service| self.is_awaited(service));
+        if let Some(last) = all.iter().rposition(|service| !service.ends).filter(|_| has_order) {
+            all[..=last].rotate_right(1);
+        }
+        all
+    }
+
     /// What the members wait for outside of the group.
     pub(super) fn needs(&self, groups: &[Group<'_>]) -> Vec<Need> {
         let outside = self
@@ -137,8 +153,6 @@ impl<'a> Group<'a> {
                 let both = format!("{} and {} are containers of one task", service.name, need.on);
                 if service.ends {
                     report.refuse(need.node, format!("not supported: {both}, because they share a volume or a namespace, and the one that ends must run first"));
-                } else if need.condition == Condition::Healthy {
-                    report.note(need.node, format!("left out: {both}, and start together"));
                 }
             }
         }

@@ -116,8 +116,11 @@ fn manifest(cx: &mut Context<'_>, group: &Group<'_>, main: &Service<'_>, groups:
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
     cx.report.keep(connected);
-    for service in group.active() {
+    for service in group.containers() {
         let mut container = cx.run(container::STEPS, service);
+        if group.is_awaited(service) {
+            container.set("awaited", service.node.with_plain(true));
+        }
         if group.is_init(service) {
             container.set("init", service.node.with_plain(true));
             container.remove("health");

@@ -16,6 +16,11 @@ pub(super) fn check_containers(found: &mut Findings, template: &Template) {
         format!("{} containers are more than {CONTAINERS_MAX}", all.len()),
     );
     found.check(all.iter().any(|container| !container.init), field, "needs a container without `init: true`");
+    if let Some(main) = all.iter().position(|container| !container.init) {
+        let problem =
+            "the main container starts last, so nobody can wait for it: list another container first";
+        found.check(!all[main].awaited, format!("{field}[{main}].awaited"), problem);
+    }
     for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX).filter(|_| all.len() > 1) {
         let path = format!("{field}[{i}]");
         found.check(

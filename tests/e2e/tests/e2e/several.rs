@@ -241,3 +241,25 @@ fn each_container_has_its_own_health_and_exit() -> Result<()> {
             .try_for_each(|name| cluster.ctl(&["delete", "workload", name]).map(drop))
     })
 }
+
+#[test]
+fn the_main_container_starts_when_an_awaited_one_is_ready() -> Result<()> {
+    with("awaited", TWO, |cluster| {
+        cluster.import("busybox")?;
+        let awaited = json!({"awaited": true, "health": {"tcp": {"port": 80}}});
+        let calls = script("main", "wget -qO- http://localhost/etc/hostname", json!({}));
+        for (name, side, code) in [("slow", "sleep 2; exec httpd -f -h /", 0), ("broken", "exit 7", 7)] {
+            apply(
+                cluster,
+                name,
+                "never",
+                json!({"containers": [calls, script("side", side, awaited.clone())]}),
+            )?;
+            let exit =
+                wait::until("the task's end", SOON, || Ok(cluster.task(&format!("{name}-0"))?.last_exit))?;
+            ensure!(exit.code == code, "{name} has ended with {exit:?}");
+            cluster.ctl(&["delete", "workload", name])?;
+        }
+        Ok(())
+    })
+}
