@@ -16,10 +16,17 @@ mod terminal;
 mod watch;
 
 use clap::Parser;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let cli = args::Cli::parse();
+    let cli = args::Cli::try_parse().unwrap_or_else(|mut error| {
+        if error.kind() == ErrorKind::InvalidSubcommand {
+            let tip = "docs/from-docker.md puts each command of Docker and kubectl beside ours";
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        }
+        error.exit()
+    });
     dray_proto::tls::install_crypto();
     let mut out = output::Out::standard();
     let runtime = match tokio::runtime::Runtime::new() {

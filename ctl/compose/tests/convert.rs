@@ -96,7 +96,7 @@ fn keys_become_fields_of_the_workload() {
 fn a_later_file_replaces_commands_and_mounts_and_adds_ports() {
     let first = service("command: [a]\n    ports: [1]\n    volumes: ['./conf:/d']\n    user: me");
     let second = "services: {a: {command: [b], ports: [2], volumes: ['v:/d/'], user: !reset }}";
-    let wanted = json!({"name": "a", "image": "i", "args": ["b"], "ports": [{"port": 1}, {"port": 2}], "volumes": [{"name": "v", "mountPath": "/d"}]});
+    let wanted = json!({"name": "a", "image": "i", "args": ["b"], "ports": [{"port": 1}, {"port": 2}], "volumes": [{"name": "v", "mountPath": "/d", "fromImage": true}]});
     assert_eq!(spec(&project(&[&first, second]).unwrap())["template"]["containers"][0], wanted);
 }
 

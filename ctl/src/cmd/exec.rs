@@ -34,7 +34,7 @@ Everything after the task belongs to the command, with or without `--` before it
 with the exit code of the command. A task can't move while such a command runs in it.";
 
 /// The arguments of `exec`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Send standard input to the command
@@ -46,6 +46,15 @@ pub(crate) struct Args {
     /// The container, if the task has several [default: the main container]
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
+    /// The user: a name, UID or UID:GID [default: the container's]
+    #[arg(short, long)]
+    user: Option<String>,
+    /// Set a variable; without a value it has the one that it has here
+    #[arg(short, long, value_name = "NAME[=VALUE]", value_parser = super::run::variable)]
+    env: Vec<dray_proto::v1::EnvVar>,
+    /// The working directory [default: the container's]
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
     /// The task
     #[arg(value_name = "TASK")]
     task: String,
@@ -57,7 +66,7 @@ pub(crate) struct Args {
 impl Args {
     /// As if these had been written on the command line.
     pub(super) fn new(task: String, command: Vec<String>, stdin: bool, tty: bool) -> Args {
-        Args { stdin, tty, container: None, task, command }
+        Args { stdin, tty, task, command, ..Args::default() }
     }
 }
 
@@ -72,6 +81,9 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         task: bare(Kind::Task, &args.task)?,
         container: args.container.clone().unwrap_or_default(),
         command: args.command.clone(),
+        user: args.user.clone().unwrap_or_default(),
+        env: args.env.iter().map(|variable| format!("{}={}", variable.name, variable.value)).collect(),
+        working_dir: args.workdir.clone().unwrap_or_default(),
         tty,
         stdin: args.stdin,
         size: size().filter(|_| tty),

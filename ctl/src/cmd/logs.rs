@@ -53,7 +53,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     since: Option<Duration>,
     /// Print the time before each line
-    #[arg(long)]
+    #[arg(short, long)]
     timestamps: bool,
     /// Print the log of the container before its last restart
     #[arg(short, long, conflicts_with = "follow")]

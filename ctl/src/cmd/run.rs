@@ -125,6 +125,12 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     };
     applied.warnings.iter().for_each(|warning| out.warning(warning));
     if args.detach {
+        if let Err(why) =
+            super::within(client, "the start", out, async |out| until_begun(client, &name, out).await).await?
+        {
+            out.warning(format_args!("the container of workload/{name} can't be started: {why}"));
+            return Ok(ExitCode::from(NOT_RUN));
+        }
         out.line(&name)?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -243,7 +249,7 @@ fn host_path(text: &str) -> Result<wire::HostPath, String> {
     Ok(wire::HostPath { path: path.into(), mount_path: mount_path.into(), read_only })
 }
 
-fn variable(text: &str) -> anyhow::Result<wire::EnvVar> {
+pub(super) fn variable(text: &str) -> anyhow::Result<wire::EnvVar> {
     let (name, value) = match text.split_once('=') {
         Some((name, value)) => (name, value.to_owned()),
         None => (text, std::env::var(text).with_context(|| format!("there is no variable {text} here"))?),

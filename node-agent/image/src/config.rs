@@ -26,6 +26,8 @@ pub struct ImageConfig {
     pub stop_signal: Option<String>,
     /// Ports the image's program listens on.
     pub exposed_ports: Vec<ExposedPort>,
+    /// The directories in which the image's program keeps data (`VOLUME` in a Dockerfile).
+    pub volumes: Vec<String>,
     /// Free-form labels.
     pub labels: BTreeMap<String, String>,
     /// The command that says whether the program works.
@@ -75,6 +77,7 @@ impl ImageConfig {
         Ok(Self {
             // `ENTRYPOINT [""]` removes the entry point of the base image.
             entrypoint: config.entrypoint().clone().filter(|words| *words != [""]).unwrap_or_default(),
+            volumes: list(config.volumes()),
             command: list(config.cmd()),
             env: list(config.env()).iter().map(|entry| parse_env(entry)).collect::<Result<_, _>>()?,
             user: config.user().clone().unwrap_or_default(),

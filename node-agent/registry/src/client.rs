@@ -162,7 +162,16 @@ impl Registry {
     async fn send_once(&self, url: &Url, request: RequestBuilder) -> Result<Response, RegistryError> {
         let proof = if self.is_own(url) { self.proof() } else { Proof::Nothing };
         let request = proof.add_to(request).build()?;
-        within(request.timeout().copied().unwrap_or(ANSWER_TIMEOUT), self.http.execute(request)).await
+        let answer =
+            within(request.timeout().copied().unwrap_or(ANSWER_TIMEOUT), self.http.execute(request)).await?;
+        // The registry has allowed the request. A signed address may have expired, and the next attempt gets a new one.
+        if answer.status() == StatusCode::FORBIDDEN && !self.is_own(answer.url()) {
+            let store = answer.url().host_str().unwrap_or_default();
+            return Err(RegistryError::Broken(format!(
+                "{store}, where the registry keeps its files, answers 403"
+            )));
+        }
+        Ok(answer)
     }
 
     fn is_own(&self, url: &Url) -> bool {

@@ -46,7 +46,9 @@ impl Challenge {
     /// The challenge in an answer. A token is asked for `scope`, and for what the challenge names.
     pub(crate) fn of(answer: &Response, scope: &str) -> Option<Challenge> {
         let headers = answer.headers().get_all(WWW_AUTHENTICATE);
-        headers.iter().find_map(|header| Challenge::parse(header.to_str().ok()?, scope))
+        let all = headers.iter().filter_map(|header| Challenge::parse(header.to_str().ok()?, scope));
+        // A token is given without a login, too, so it comes first.
+        all.min_by_key(|challenge| *challenge == Challenge::Password)
     }
 
     fn parse(header: &str, scope: &str) -> Option<Challenge> {

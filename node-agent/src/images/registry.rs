@@ -108,6 +108,9 @@ pub(super) fn advise(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Err
         }
         Some(RegistryError::Untrusted(_)) => format!("name its authority with `{login} --authority FILE`"),
         Some(RegistryError::NotTls) => format!("allow plain HTTP with `{login} --plain-http`"),
+Some(RegistryError::Unreachable(_)) if host.starts_with("localhost") || host.starts_with("127.") => {
+"this address means the node itself; a local cluster reaches your machine at the address of its default gateway".into()
+}
         Some(RegistryError::Unreachable(_)) => {
             format!(
                 "name a proxy or a mirror with `{login}`, or bring the image with `clusterctl image import FILE`"

@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 
 /// How much of a script the kernel reads to find its interpreter (execve(2)).
 const SCRIPT_HEAD_BYTES: u64 = 256;
+/// How many of an image's volumes are looked at.
+const VOLUMES_NAMED: usize = 16;
 
 /// Looks at a container and at its image, which must be on this node.
 pub(crate) fn check(
@@ -59,7 +61,12 @@ fn check_files(
         problems.into_iter().filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
     let lacking = used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
     let warning = lacking.map(|id| format!("{}; files of that id will belong to nobody", lacks(id)));
-    Ok(CheckContainerResponse { violations: violations.collect(), warnings: warning.into_iter().collect() })
+    let unkept = image.volumes.iter().take(VOLUMES_NAMED).filter(|dir| root.real(dir.as_ref()).is_some());
+    let unkept = unkept.map(|dir| format!("the image keeps data in {dir:?} (VOLUME), which is lost at each restart: mount a volume or a tmpfs there"));
+    Ok(CheckContainerResponse {
+        violations: violations.collect(),
+        warnings: warning.into_iter().chain(unkept).collect(),
+    })
 }
 
 /// The directories that a container mounts, each with its field.

@@ -52,11 +52,13 @@ pub(super) async fn exec(
 fn order(start: &ExecStart) -> Order {
     let side = |value: u32| u16::try_from(value).unwrap_or(u16::MAX);
     let size = start.size.map_or((24, 80), |size| (side(size.rows), side(size.columns)));
+    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     Order {
         args: start.command.clone(),
-        env: if start.tty { vec!["TERM=xterm".into()] } else { Vec::new() },
+        env: start.tty.then(|| "TERM=xterm".into()).into_iter().chain(start.env.clone()).collect(),
+        user: given(&start.user),
+        cwd: given(&start.working_dir).map(Into::into),
         terminal: start.tty.then_some(TerminalSize { rows: size.0, columns: size.1 }),
-        ..Order::default()
     }
 }
 

@@ -147,7 +147,7 @@ fn from_files(cx: &Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String
 
 fn looks_secret(name: &str, value: &str) -> bool {
     let name = name.to_uppercase();
-    let by_name = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "SALT"]
+    let by_name = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "SALT", "AUTH"]
         .iter()
         .any(|word| name.contains(word));
     let login = value.split_once("://").and_then(|(_, rest)| rest.split_once('@'));

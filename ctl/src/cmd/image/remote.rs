@@ -138,14 +138,14 @@ pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Out) -> any
         return report(out, vec![image], "pushed to the cluster", args.output);
     }
     let request = CopyImageRequest { source: args.source.clone(), target: target.clone() };
-    let what = format!("push {target}");
+    let what = format!("push the cluster's {} to {target}", args.source);
     let pushing = async |out: &mut Out| {
         let news =
             client.call(async |channel| RegistriesClient::new(channel).push(request.clone()).await).await?;
         follow(news, &what, out).await
     };
     let image = crate::cmd::within(client, "the push", out, pushing).await.context(what)?;
-    report(out, vec![image], "pushed", args.output)
+    report(out, vec![image], "pushed from the cluster", args.output)
 }
 
 /// Runs `image search`.

@@ -25,8 +25,14 @@ pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> R
             cause,
         })
     })
-    .map_err(|error| error.unify(LayerError::Archive))?;
+    .map_err(|error| error.unify(LayerError::Archive))
+    .or_else(|error| if lacks_padding(&error) { Ok(()) } else { Err(error) })?;
     unpacker.tree.finish().map_err(LayerError::Publish)
+}
+
+/// Some builders end a layer right after its last file, and other engines accept that. A file that is cut short has failed before.
+fn lacks_padding(error: &LayerError) -> bool {
+    matches!(error, LayerError::Archive(cause) if cause.to_string() == "unexpected EOF during skip")
 }
 
 struct Unpacker {
@@ -124,4 +130,21 @@ impl Unpacker {
 
 fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> EntryError {
     move |cause| EntryError::Io { action, cause }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_layer_may_lack_its_last_padding_but_no_content() {
+        let mut header = tar::Header::new_ustar();
+        header.set_path("file").unwrap();
+        header.set_size(5);
+        header.set_cksum();
+        for (content, is_whole) in [("hello", true), ("hell", false)] {
+            let (layer, dir) = (header.as_bytes().chain(content.as_bytes()), tempfile::tempdir().unwrap());
+            assert_eq!(unpack(layer, dir.path(), &UnpackLimits::default()).is_ok(), is_whole, "{content}");
+        }
+    }
 }

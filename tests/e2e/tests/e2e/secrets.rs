@@ -117,6 +117,17 @@ fn secrets_move_with_their_task_change_in_place_and_stay_hidden() -> Result<()> 
         let all = "echo $PASSWORD $(cat /data/key) $(stat -c %a:%u /data/key) $(cat /etc/site/*)";
         sees(cluster, all, "first short 400:1000 onetwo")?;
         sees(cluster, "chmod 600 /data/key 2>/dev/null || echo read-only", "read-only")?;
+        let as_root = cluster.ctl(&[
+            "exec",
+            "-u0",
+            "-w/data",
+            "-eA=b",
+            "shop-0",
+            "sh",
+            "-c",
+            "echo x >key || echo $(id -u) $PWD $A",
+        ])?;
+        ensure!(as_root.trim() == "0 /data b", "{as_root}");
         is_hidden(cluster, &home, other)?;
         cluster.moved("shop-0", other)?;
         is_hidden(cluster, other, &home)?;
