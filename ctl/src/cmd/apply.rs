@@ -88,23 +88,23 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     let mut manifests = manifest::load(&args.files, &args.compose)?;
     let client = Client::new(connection)?;
     project::prepare(&client, &mut manifests, args.building(), out).await?;
-    let Manifests { workloads: documents, secrets, project } = manifests;
+    let Manifests { workloads: documents, secrets, project } = &manifests;
     // The images come first, because the check looks into them.
     if !args.dry_run {
-        pull(&client, &documents, out).await?;
+        pull(&client, documents, out).await?;
     }
     let mut responses = Vec::new();
     // One document alone is checked and applied by the same request.
     if args.dry_run || documents.len() + secrets.len() > 1 {
-        responses = check(&client, &documents, &secrets).await?;
+        responses = check(&client, documents, secrets).await?;
     }
-    let mut objects = store(args, &client, (&secrets, &documents), out).await?;
+    let mut objects = store(args, &client, &manifests, out).await?;
     if args.dry_run {
         for response in &responses {
             report(args, response, out)?;
         }
     } else {
-        responses = apply(args, &client, &documents, project.as_ref(), out).await?;
+        responses = apply(args, &client, documents, project.as_ref(), out).await?;
     }
     if !args.output.is_for_people() {
         objects.extend(responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload));
@@ -213,7 +213,7 @@ async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow:
 async fn store(
     args: &Args,
     client: &Client,
-    (secrets, workloads): (&[SecretDocument], &[Document]),
+    Manifests { workloads, secrets, project }: &Manifests,
     out: &mut Out,
 ) -> anyhow::Result<Vec<Object>> {
     // Each workload gets one revision, when its turn comes. A dry run stores nothing, so the secret must say who would follow.
@@ -221,8 +221,11 @@ async fn store(
     let deferred: Vec<_> = applied.map(|document| document.manifest.metadata.name.clone()).collect();
     let mut stored = Vec::new();
     for document in secrets {
-        let request =
-            PutSecretRequest { deferred: deferred.clone(), ..secret::request(document, args.dry_run) };
+        let request = PutSecretRequest {
+            deferred: deferred.clone(),
+            project: project.as_ref().map(|project| project.name.clone()).unwrap_or_default(),
+            ..secret::request(document, args.dry_run)
+        };
         let response = secret::put(client, request).await?;
         if args.output.is_for_people() {
             secret::report(&document.id, &response, args.dry_run, out)?;

@@ -68,10 +68,10 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
     let (target, secrets) = targets(args, manifests.as_ref())?;
     let client = Client::new(connection)?;
-    let project = manifests.and_then(|manifests| manifests.project);
-    if let Some(project) = &project {
-        project::check_owner(&client, project, out).await?;
+    if let Some(manifests) = &manifests {
+        project::check_owner(&client, manifests, out).await?;
     }
+    let project = manifests.and_then(|manifests| manifests.project);
     let how = How {
         dry_run: args.dry_run,
         force: args.force,

@@ -5,7 +5,7 @@ use super::image::build::{Build, build};
 use super::request_id;
 use super::waiting::{Wanted, until_ready, until_started};
 use crate::client::Client;
-use crate::manifest::{Manifests, Problem, Problems};
+use crate::manifest::{Manifests, Problem, Problems, SecretDocument};
 use crate::object::{self, Kind, Object};
 use crate::output::Out;
 use anyhow::Context;
@@ -34,7 +34,7 @@ pub(super) async fn prepare(
     out: &mut Out,
 ) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
-    check_owner(client, project, out).await?;
+    check_owner(client, manifests, out).await?;
     project.notes.iter().for_each(|note| out.warning(note));
     let mut done = BTreeSet::new();
     for wanted in project.builds.iter().filter(|wanted| done.insert(&wanted.image)) {
@@ -56,8 +56,10 @@ pub(super) async fn prepare(
     Ok(())
 }
 
-/// Refuses a project whose names are taken by other workloads. Warns of workloads that its files no longer have.
-pub(super) async fn check_owner(client: &Client, project: &Project, out: &mut Out) -> anyhow::Result<()> {
+/// Refuses a project whose names are taken by other objects. Warns of workloads that its files no longer have.
+pub(super) async fn check_owner(client: &Client, manifests: &Manifests, out: &mut Out) -> anyhow::Result<()> {
+    let Some(project) = &manifests.project else { return Ok(()) };
+    check_secrets(client, project, &manifests.secrets).await?;
     let mut problems = Vec::new();
     for object in object::list(client, Kind::Workload, "").await? {
         let Object::Workload(existing) = object else { continue };
@@ -74,6 +76,20 @@ pub(super) async fn check_owner(client: &Client, project: &Project, out: &mut Ou
         }
     }
     if problems.is_empty() { Ok(()) } else { Err(Problems(problems).into()) }
+}
+
+async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocument]) -> anyhow::Result<()> {
+    for SecretDocument { id, .. } in secrets {
+        let existing = match object::get(client, Kind::of_secret(id.kind), &id.name).await {
+            Err(error) if error.code() == Some(tonic::Code::NotFound) => continue,
+            existing => existing?,
+        };
+        anyhow::ensure!(
+            existing.as_secret().is_some_and(|secret| secret.project == project.name),
+            "{id} exists and doesn't belong to this project; choose another name with --project-name"
+        );
+    }
+    Ok(())
 }
 
 /// Waits for what a workload depends on. `applied` has the workloads before it.

@@ -26,6 +26,17 @@ impl Kind {
     }
 }
 
+impl Object {
+    /// The API's message, if the object is a secret or a configuration.
+    pub(crate) fn as_secret(&self) -> Option<&wire::Secret> {
+        if let Object::Secret(OfKind(secret)) | Object::Config(OfKind(secret)) = self {
+            Some(secret)
+        } else {
+            None
+        }
+    }
+}
+
 impl From<wire::Secret> for Object {
     fn from(secret: wire::Secret) -> Object {
         if secret.kind == CONFIG { Object::Config(OfKind(secret)) } else { Object::Secret(OfKind(secret)) }

@@ -144,6 +144,12 @@ impl Out {
     /// Prints a warning.
     pub(crate) fn warning(&mut self, text: impl Display) {
         let label = if self.err_color { Tint::Yellow.paint("warning:") } else { "warning:".into() };
+        self.labelled(&label, &text.to_string());
+    }
+
+    /// A message may come from an image or from another program. It must not control the terminal.
+    fn labelled(&mut self, label: &str, text: &str) {
+        let text = text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "\u{fffd}");
         self.note(format_args!("{label} {text}"));
     }
 
@@ -186,9 +192,7 @@ impl Out {
             return ExitCode::SUCCESS;
         }
         let label = if self.err_color { Tint::Red.paint("error:") } else { "error:".into() };
-        // A message may come from another program. It must not control the terminal.
-        let text = chain(error).replace(|c: char| c.is_control() && c != '\n' && c != '\t', "\u{fffd}");
-        self.note(format_args!("{label} {text}"));
+        self.labelled(&label, &chain(error));
         ExitCode::from(if error.is::<Usage>() { 2 } else { 1 })
     }
 }

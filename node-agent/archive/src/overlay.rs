@@ -4,7 +4,7 @@
 //! directory of the image that was renamed has a *redirect* to its old path, and its files stay in the image's layers.
 
 use crate::at;
-use crate::walk::{Content, Found, below, names};
+use crate::walk::{Content, Found, below, check_depth, names};
 use rustix::fs::{CWD, FileType, fgetxattr};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -91,6 +91,7 @@ fn visit_moved(
     covered: &[OsString],
     visit: &mut Visit<'_>,
 ) -> io::Result<()> {
+    check_depth(parent)?;
     for name in merged.shown.names()?.iter().filter(|name| covered.binary_search(name).is_err()) {
         let Some(shown) = merged.shown.find(name) else { continue };
         let (path, image) = (parent.join(name), merged.image.find(name));

@@ -8,13 +8,14 @@
 //! - A directory that exists keeps its owner and its mode.
 
 use crate::at;
+use crate::walk::open_without_magic;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fchown, linkat, mkdirat, openat, renameat,
     statat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
@@ -73,17 +74,19 @@ impl<'a> Tree<'a> {
         if to.path.is_symlink() {
             return Err(io::Error::other("the destination is a symbolic link; name its target instead"));
         }
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let open = |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
         if to.name.is_empty() && !to.path.is_dir() {
-            fs::create_dir(to.path)?;
+            let (parent, name) = to.path.parent().zip(to.path.file_name()).ok_or(Errno::NOENT)?;
+            mkdirat(open(parent)?, name, Mode::from_raw_mode(0o777))?;
         }
         let (root, top) = match (to.path.parent(), to.path.file_name()) {
             (Some(parent), Some(name)) if !to.path.is_dir() => (parent, name),
             _ => (to.path, OsStr::new(to.name)),
         };
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(Tree {
             to,
-            root: rustix::fs::open(Path::new(".").join(root), flags, Mode::empty())?.into(),
+            root: open(root)?.into(),
             top: top.into(),
             wants_directory: root != to.path && to.path.as_os_str().as_encoded_bytes().ends_with(b"/"),
             temporary: format!(".dray-cp-{:016x}", RandomState::new().hash_one(())),

@@ -1,12 +1,14 @@
 //! Visits everything in a directory tree that somebody else may change meanwhile.
 
 use crate::at;
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, fstatfs, openat, readlinkat, statat};
+use rustix::fs::{
+    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat, fstatfs, openat2, readlinkat, statat,
+};
 use rustix::io::Errno;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
@@ -45,7 +47,7 @@ impl Found {
     /// The name may mean another file by now, so only the opened file is asked what it is.
     fn open_content(parent: BorrowedFd<'_>, name: &Path) -> Result<Found, Errno> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let file = File::from(openat(parent, name, flags, Mode::empty())?);
+        let file = File::from(open_without_magic(parent, name, flags)?);
         let stat = fstat(&file)?;
         let content = match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => Content::Directory(file),
@@ -70,6 +72,23 @@ impl Found {
     }
 }
 
+/// Opens a path, but not through a link such as `/proc/1/root`, which may lead into another container of the task.
+pub(crate) fn open_without_magic(
+    parent: BorrowedFd<'_>,
+    path: &Path,
+    flags: OFlags,
+) -> Result<OwnedFd, Errno> {
+    openat2(parent, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS)
+}
+
+/// Refuses a directory that lies so deep that a walk could run out of stack.
+pub(crate) fn check_depth(path: &Path) -> io::Result<()> {
+    if path.components().count() > DEPTH_MAX {
+        return Err(at(path)(io::Error::other(format!("more than {DEPTH_MAX} directories are nested"))));
+    }
+    Ok(())
+}
+
 /// Visits everything below `top`, whose path is `path`: a directory before its contents, and names in their order.
 pub(crate) fn below(
     top: &Found,
@@ -80,9 +99,7 @@ pub(crate) fn below(
     if top.is_of_kernel() {
         return Ok(());
     }
-    if path.components().count() > DEPTH_MAX {
-        return Err(at(path)(io::Error::other(format!("more than {DEPTH_MAX} directories are nested"))));
-    }
+    check_depth(path)?;
     for name in names(directory).map_err(at(path))? {
         let path = path.join(&name);
         let found = match Found::open(directory.as_fd(), name.as_ref()) {

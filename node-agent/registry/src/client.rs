@@ -8,7 +8,7 @@ use reqwest::{Method, Proxy, RequestBuilder, Response, StatusCode, Url};
 
 use crate::error::RegistryError;
 use crate::login::{Challenge, Login, Proof};
-use crate::{retry, tls};
+use crate::{redirect, retry, tls};
 
 /// What references call Docker Hub. Its registry and its search have other hosts.
 pub(crate) const DOCKER_HUB: &str = "docker.io";
@@ -60,12 +60,21 @@ impl Registry {
         let host = if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
         let base = Url::parse(&format!("{scheme}://{host}/v2/"));
         let base = base.map_err(|error| RegistryError::Settings(format!("{host:?} is no host: {error}")))?;
+        // Keys for signatures are found by the host as it is written, so `:0443` must not be another way to the same registry.
+        let with_port = format!(
+            "{}:{}",
+            base.host_str().unwrap_or_default(),
+            base.port_or_known_default().unwrap_or_default()
+        );
+        if host != base.authority() && host != with_port {
+            return Err(RegistryError::Settings(format!("write {host} as {}", base.authority())));
+        }
         let mut http = reqwest::Client::builder()
             .user_agent(concat!("dray/", env!("CARGO_PKG_VERSION")))
             .tls_backend_preconfigured(tls::config(&settings.authorities_pem)?)
             // This also holds for token servers and redirections.
             .https_only(!settings.plain_http)
-            .referer(false)
+            .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         if !settings.proxy.is_empty() {
             let unusable = |_| RegistryError::Settings("write the proxy as http://HOST:PORT".into());
@@ -162,8 +171,11 @@ impl Registry {
     async fn send_once(&self, url: &Url, request: RequestBuilder) -> Result<Response, RegistryError> {
         let proof = if self.is_own(url) { self.proof() } else { Proof::Nothing };
         let request = proof.add_to(request).build()?;
-        let answer =
-            within(request.timeout().copied().unwrap_or(ANSWER_TIMEOUT), self.http.execute(request)).await?;
+        let answer = within(
+            request.timeout().copied().unwrap_or(ANSWER_TIMEOUT),
+            redirect::follow(&self.http, request),
+        )
+        .await?;
         // The registry has allowed the request. A signed address may have expired, and the next attempt gets a new one.
         if answer.status() == StatusCode::FORBIDDEN && !self.is_own(answer.url()) {
             let store = answer.url().host_str().unwrap_or_default();

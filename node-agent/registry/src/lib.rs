@@ -11,6 +11,7 @@ mod error;
 mod login;
 mod pull;
 mod push;
+mod redirect;
 mod retry;
 mod search;
 mod signature;

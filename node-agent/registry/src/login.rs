@@ -76,7 +76,9 @@ impl Challenge {
     ) -> Result<Proof, RegistryError> {
         let password = login.cloned().map_or(Proof::Nothing, Proof::Password);
         let Challenge::Token(url) = self else { return Ok(password) };
-        let answer = within(ANSWER_TIMEOUT, password.add_to(http.get(url)).send()).await?;
+        let answer =
+            within(ANSWER_TIMEOUT, crate::redirect::follow(http, password.add_to(http.get(url)).build()?))
+                .await?;
         let answer: Value = serde_json::from_slice(&body(succeeded(answer).await?).await?)?;
         let token =
             ["token", "access_token"].iter().filter_map(|key| answer[key].as_str()).find(|t| !t.is_empty());

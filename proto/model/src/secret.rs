@@ -61,6 +61,8 @@ pub struct Secret {
     pub id: SecretId,
     /// When the secret was made, in Unix milliseconds.
     pub created_ms: u64,
+    /// The Compose project that has made the secret. Empty if none has.
+    pub project: String,
     /// The present values.
     pub values: Values,
     /// Earlier values to which a revision or a checkpoint is pinned, the latest first.

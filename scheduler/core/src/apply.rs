@@ -135,7 +135,9 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             images::import(state, node, reference, digest, *size_bytes)
         }
         Op::DeleteImage { reference } => images::delete(state, reference),
-        Op::PutSecret { id, values, mode, deferred } => secrets::put(state, id, (values, *mode), deferred),
+        Op::PutSecret { id, values, mode, deferred, project } => {
+            secrets::put(state, &secrets::Put { id, given: values, mode: *mode, deferred, project })
+        }
         Op::DeleteSecret { id } => secrets::delete(state, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let aim = match (target, chosen) {

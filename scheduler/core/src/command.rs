@@ -231,6 +231,8 @@ pub enum Op {
         mode: PutMode,
         /// Workloads that get no revision now, because the user applies them next.
         deferred: BTreeSet<WorkloadName>,
+        /// The Compose project to which the secret belongs if it is new.
+        project: String,
     },
     /// Deletes a secret that nothing uses.
     DeleteSecret {

@@ -89,8 +89,8 @@ impl Containers for Api {
 
     async fn commit(&self, request: Request<wire::CommitRequest>) -> Result<Response<wire::Image>, Status> {
         let line = self.line_to_container(request.get_ref().container.as_ref()).await?;
-        let image = line.answer(line.containers().commit(request.into_inner()).await)?;
-        self.announce(line.node, image).await.map(Response::new)
+        let image = line.answer(line.containers().commit(request.get_ref().clone()).await)?;
+        self.announce_as(&request.get_ref().reference, line.node, image).await.map(Response::new)
     }
 }
 

@@ -68,7 +68,7 @@ impl Images for Api {
         let answer =
             agent.tag(wire::Image { reference: normalised(&request.get_ref().target), ..image }).await;
         let tagged = answer.map_err(|status| unable(&status, &node))?.into_inner();
-        self.announce(node, tagged).await.map(Response::new)
+        self.announce_as(&request.get_ref().target, node, tagged).await.map(Response::new)
     }
 
     async fn inspect(
@@ -119,6 +119,22 @@ impl Api {
         };
         let (image, node, address) = self.read(find).await??;
         Ok((image, (node.clone(), self.agents.images_of(&node, address)?)))
+    }
+
+    /// Announces an image whose name a user has chosen. A node that answers with another name could replace any image.
+    pub(super) async fn announce_as(
+        &self,
+        wanted: &str,
+        node: NodeName,
+        image: wire::Image,
+    ) -> Result<wire::Image, Status> {
+        if image.reference != normalised(wanted) {
+            return Err(Status::internal(format!(
+                "{node} has answered with {:?} instead of {wanted}",
+                image.reference
+            )));
+        }
+        self.announce(node, image).await
     }
 
     /// Tells the cluster that a node has the image that a user imported.

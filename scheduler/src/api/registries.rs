@@ -78,12 +78,18 @@ impl Registries for Api {
         let (node, mut agent) = self.any_agent(&request.node).await?;
         let peers = self.read(|state| peers(state, &node, &reference)).await?;
         let repositories = self.sources(&reference).await?;
-        let answer =
-            agent.pull(wire::PullOrder { reference, platform: request.platform, repositories, peers }).await;
+        let answer = agent
+            .pull(wire::PullOrder {
+                reference: reference.clone(),
+                platform: request.platform,
+                repositories,
+                peers,
+            })
+            .await;
         let news = relay(answer.map_err(|status| unable(&status, &node))?.into_inner(), node.to_string());
         let api = self.clone();
         Ok(Response::new(Box::pin(
-            news.and_then(move |news| api.clone().announce_if_done(node.clone(), news)),
+            news.and_then(move |news| api.clone().announce_if_done(node.clone(), reference.clone(), news)),
         )))
     }
 
@@ -113,10 +119,11 @@ impl Api {
     async fn announce_if_done(
         self,
         node: NodeName,
+        reference: String,
         news: wire::ImageNews,
     ) -> Result<wire::ImageNews, Status> {
         let Some(News::Done(image)) = news.news else { return Ok(news) };
-        self.announce(node, image).await.map(done)
+        self.announce_as(&reference, node, image).await.map(done)
     }
 
     /// The agent of the named node, or of any ready node if the name is empty.

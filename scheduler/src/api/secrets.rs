@@ -34,12 +34,15 @@ impl Secrets for Api {
         let values = self.cluster.vault().seal(&id, &entries)?;
         self.check_keys().await?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let answer =
-            self.write(Op::PutSecret { id: id.clone(), values, mode, deferred }, options, |state, reply| {
+        let answer = self.write(
+            Op::PutSecret { id: id.clone(), values, mode, deferred, project: request.project },
+            options,
+            |state, reply| {
                 let Reply::Secret { change, effects } = reply else { return None };
                 let secret = Some(shown(state, state.secret(&id)?));
                 Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
-            });
+            },
+        );
         answer.await?.map(Response::new).ok_or_else(|| gone(&id.to_string()))
     }
 
@@ -134,6 +137,7 @@ fn shown(state: &State, secret: &Secret) -> wire::Secret {
         name: secret.id.name.clone(),
         keys: secret.values.keys().cloned().collect(),
         created_ms: secret.created_ms,
+        project: secret.project.clone(),
         changed_ms: changed_ms(&secret.values),
         users: state.users_of_secret(&secret.id),
     }

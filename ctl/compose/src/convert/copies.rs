@@ -35,6 +35,7 @@ pub(super) fn convert(
 ) -> Result<Vec<Node>> {
     let node = mount.node;
     let found = small_files(source, node)?;
+    cx.note_foreign(source, node);
     let is_private = |file: &Found| file.mode & 0o004 == 0 || file.path.ends_with(".env");
     let kind = if found.iter().any(is_private) { Kind::Secret } else { Kind::Config };
     let name = cx.name_of(&format!("{}{}", service.name, mount.target));

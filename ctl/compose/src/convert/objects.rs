@@ -27,6 +27,16 @@ impl Kind {
 }
 
 impl Context<'_> {
+    /// Warns if a file that goes to the cluster isn't the project's own.
+    pub(super) fn note_foreign(&mut self, path: &std::path::Path, origin: &Node) {
+        if let Some(real) = path.canonicalize().ok().filter(|real| !real.starts_with(&self.merged.dir)) {
+            self.report.note(
+                origin,
+                format!("gives the container {}, which is outside of the project", real.display()),
+            );
+        }
+    }
+
     /// Adds a key to an object, which is made if it is new. Returns `NAME/KEY`.
     pub(super) fn store(
         &mut self,
@@ -94,7 +104,10 @@ fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Re
         return Ok(format!("{}/{}", legal(name), key_for(name)));
     }
     let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
-        [Some(file), None, None] => read::bytes(&file.path()?, BYTES_MAX, &file.place)?,
+        [Some(file), None, None] => {
+            cx.note_foreign(&file.path()?, file);
+            read::bytes(&file.path()?, BYTES_MAX, &file.place)?
+        }
         [None, Some(variable), None] => {
             let unset = variable.remark(format!(
                 "the variable {} isn't set; set it in the environment or in .env",
@@ -129,13 +142,14 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
     Ok(())
 }
 
-fn from_files(cx: &Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
+fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
     let (mut all, mut known) = (BTreeMap::new(), cx.merged.variables.clone());
     for file in service.node.items_at("env_file")? {
         let path = file.required("path")?.path()?;
         if !path.exists() && !file.find("required").map_or(Ok(true), Node::flag)? {
             continue;
         }
+        cx.note_foreign(&path, file);
         let text = read::text(&path, &file.place)?;
         let is_raw = file.find("format").map_or(Ok(false), |format| format.choice(&[("raw", true)]))?;
         let found = if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };

@@ -23,6 +23,8 @@ const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// All files of a project as one.
 pub(crate) struct Merged {
+    /// The project's directory, without symbolic links.
+    pub(crate) dir: PathBuf,
     pub(crate) name: String,
     pub(crate) root: Node,
     pub(crate) variables: Variables,
@@ -74,7 +76,13 @@ pub(crate) fn project(files: &[(PathBuf, String)], options: &Options, report: &m
         None => options.profiles.clone(),
     };
     let root = Reader { variables: &variables, report, includes: 0 }.merged(&documents)?;
-    Ok(Merged { name, root, variables, profiles })
+    Ok(Merged {
+        dir: dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf()),
+        name,
+        root,
+        variables,
+        profiles,
+    })
 }
 
 /// Reads a file that is named at a place.

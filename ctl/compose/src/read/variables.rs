@@ -31,6 +31,9 @@ pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, St
             (None, (name, rest)) => (braced(name, variables)?, rest),
         };
         expanded.extend([before, &value]);
+        if expanded.len() > super::TEXT_BYTES_MAX {
+            return Err("is too long after its variables are filled in".into());
+        }
         text = rest;
     }
     Ok(expanded + text)

@@ -25,6 +25,8 @@ use crate::store::ImageStore;
 const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 /// The longest value of an attribute (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+/// Implied directories that lie deeper keep the default owner and mode. The work grows with the cube of the depth.
+const IMPLIED_DEPTH_MAX: usize = 32;
 
 impl ImageStore {
     /// Unpacks an image if necessary, and returns the directories that make a container's root, the lowest first.
@@ -44,7 +46,7 @@ impl ImageStore {
             return Ok(());
         }
         let _shared = self.share()?;
-        let lock = self.tmp_dir().join("implied.lock");
+        let lock = self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
         let _alone = Lock::wait(&lock, Sharing::Exclusive)?;
         if top.is_dir() {
             return Ok(());
@@ -87,7 +89,8 @@ fn implied(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, IMPLIES)) {
         walk(layer, |entry, metadata| {
             let dir = entry.path();
-            if metadata.is_dir() && is_marked(&dir, IMPLIED) {
+            let depth = dir.iter().count() - layer.iter().count();
+            if metadata.is_dir() && depth <= IMPLIED_DEPTH_MAX && is_marked(&dir, IMPLIED) {
                 paths.extend(
                     dir.strip_prefix(layer).into_iter().flat_map(Path::ancestors).map(Path::to_owned),
                 );

@@ -129,6 +129,12 @@ fn make_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<String>
 fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError> {
     let write = || {
         let place = open_or_make(root, &file.path, Links::Followed, Kind::File)?;
+        // The image chooses what is at this path: it may be a FIFO, or a link to a file in a volume.
+        let is_own =
+            [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&rustix::fs::fstatfs(&place)?.f_type);
+        if !is_own || FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode) != FileType::RegularFile {
+            return Ok(());
+        }
         // Reopened through the descriptor that was resolved within the root. The node's /proc is still there.
         let path = format!("/proc/self/fd/{}", place.as_raw_fd());
         let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;

@@ -33,12 +33,17 @@ impl Difference<'_> {
     }
 }
 
-pub(super) fn put(
-    state: &mut State,
-    id: &SecretId,
-    (given, mode): (&Values, PutMode),
-    deferred: &BTreeSet<WorkloadName>,
-) -> Result<Reply, Refusal> {
+/// The fields of [`crate::Op::PutSecret`].
+pub(super) struct Put<'a> {
+    pub(super) id: &'a SecretId,
+    pub(super) given: &'a Values,
+    pub(super) mode: PutMode,
+    pub(super) deferred: &'a BTreeSet<WorkloadName>,
+    pub(super) project: &'a str,
+}
+
+pub(super) fn put(state: &mut State, request: &Put<'_>) -> Result<Reply, Refusal> {
+    let Put { id, given, mode, deferred, project } = *request;
     let known = state.secret(id).map(|secret| secret.values.clone());
     let (exists, old) = (known.is_some(), known.unwrap_or_default());
     let mut new = match mode {
@@ -57,7 +62,7 @@ pub(super) fn put(
         return Ok(Reply::Secret { change: WorkloadChange::Unchanged, effects: Vec::new() });
     }
     let change = if exists { WorkloadChange::Updated } else { WorkloadChange::Created };
-    state.put_secret(id, new.clone());
+    state.put_secret(id, project, new.clone());
     state.event(Level::Info, id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
     let effects = follow_all(state, &Difference { id, old: &old, new: &new }, deferred);
     state.forget_former_values(id);

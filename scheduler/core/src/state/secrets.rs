@@ -56,14 +56,21 @@ impl State {
         let present = |key| Some(self.secret(id)?.values.get(key)?.fingerprint);
         let value = |key| Sealed { fingerprint: present(key).unwrap_or_default(), ..Sealed::default() };
         let values = keys.iter().map(|key| (key.clone(), value(key))).collect();
-        self.put_secret(id, values);
+        self.put_secret(id, "", values);
     }
 
     /// Gives a secret these values. It keeps the earlier ones until [`State::forget_former_values`].
-    pub(crate) fn put_secret(&mut self, id: &SecretId, values: Values) {
-        let mut secret = Secret { id: id.clone(), created_ms: self.clock_ms(), values, former: Vec::new() };
+    pub(crate) fn put_secret(&mut self, id: &SecretId, project: &str, values: Values) {
+        let mut secret = Secret {
+            id: id.clone(),
+            created_ms: self.clock_ms(),
+            project: project.into(),
+            values,
+            former: Vec::new(),
+        };
         if let Some(old) = self.tables.secrets.remove(&id.to_string()) {
             secret.created_ms = old.created_ms;
+            secret.project = old.project;
             secret.former = std::iter::once(old.values).chain(old.former).collect();
         }
         self.tables.secrets.insert(id.to_string(), secret);

@@ -22,6 +22,7 @@ pub(crate) fn op(words: &Words<'_>) -> Op {
     let mode = serde_json::from_value(words.key("mode").unwrap_or("Replace").into()).unwrap();
     let deferred = words.key("deferred").into_iter().map(|name| name.parse().unwrap()).collect();
     Op::PutSecret {
+        project: String::new(),
         id,
         values: pairs.map(|(key, value)| (key.into(), sealed(value))).collect(),
         mode,

@@ -166,6 +166,12 @@ fn a_new_value_is_a_new_revision_and_a_bad_one_is_taken_back() -> Result<()> {
             Ok(cluster.events()?.into_iter().find(|event| event.reason == "RolledBack"))
         })?;
         sees(cluster, own, "PASSWORD=second")?;
+        cluster.ctl(&["secret", "create", "p-s-env", "--from-literal", "a=b"])?;
+        let project = b"{name: p, services: {s: {image: 'busybox:1', environment: {PASSWORD: x}}}}";
+        for verb in ["apply", "delete"] {
+            let refused = cluster.ctl_refused(&[verb, "-f", "-"], project)?;
+            ensure!(refused.contains("secret/p-s-env exists and doesn't belong"), "{refused}");
+        }
         ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{MARK}bad"));
         Ok(())
     })
