@@ -4,7 +4,7 @@ use dray_sim::points::{Strike, Trap};
 use dray_sim::{Figures, Sweep, run, sweep};
 use std::ops::Range;
 
-const DEFAULT_SEEDS: u64 = 200;
+const DEFAULT_SEEDS: u64 = 220;
 /// At most so many times as many, until all has happened that must.
 const MORE: u64 = 3;
 
