@@ -173,6 +173,7 @@ mod tests {
                 "StopSignal":"SIGINT","ExposedPorts":{"80":{},"53/udp":{}},"Labels":{"k":"v"}}"#,
         );
         let expected = ImageConfig {
+            volumes: Vec::new(),
             entrypoint: vec!["/e".into()],
             command: vec!["a".into()],
             env: vec![("A".into(), "b=c".into()), ("EMPTY".into(), String::new())],

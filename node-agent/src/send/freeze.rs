@@ -376,6 +376,8 @@ impl Thread {
         let busy = !waiting.is_empty() || (self.attempt.strict && waiting.unread > 0);
         notes.busy.set(busy);
         ensure!(!busy, "{waiting}");
+        notes.busy.set(self.subject.is_connected_within()?);
+        ensure!(!notes.busy.get(), "a Unix socket connects two containers of the task: use TCP on localhost");
         if let Some(blocker) = self.subject.open_twice()? {
             return Err(anyhow!("{blocker}"));
         }

@@ -5,7 +5,7 @@ use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::Source;
 use container_checkpoint::manifest::stdio_pipes;
-use container_checkpoint::preflight::{Blocker, Needs, Report, inspect, open_twice};
+use container_checkpoint::preflight::{Blocker, Needs, Report, are_connected, inspect, open_twice};
 use container_checkpoint::sockets::sends_to_itself;
 use container_checkpoint::{DumpSpec, Freezer, Shares};
 use container_runtime::{Adopted, Backing, Container, State};
@@ -67,6 +67,12 @@ impl Subject {
             return Ok(None);
         }
         Ok(open_twice(self.all().map(|one| &one.spec.freezer))?)
+    }
+
+    /// Whether a Unix socket connects two of the containers.
+    pub(super) fn is_connected_within(&self) -> Result<bool> {
+        Ok(!self.companions.is_empty()
+            && are_connected(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
     }
 
     /// Whether data waits in a connection between the frozen containers.

@@ -16,6 +16,7 @@ mod judge;
 mod report;
 mod several;
 mod target;
+mod zombies;
 
 use std::io;
 use std::path::PathBuf;
@@ -28,7 +29,7 @@ use crate::freezer::{Freezer, FreezerError};
 use diag::Waiting;
 use facts::{Facts, Process};
 pub use report::{Blocker, Name, Object, Report, Resource};
-pub use several::open_twice;
+pub use several::{are_connected, open_twice};
 pub use target::{Needs, Offer, free_bytes};
 
 /// How often an obstacle has to be seen to be reported.
@@ -78,8 +79,10 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Repor
 fn look(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
     let facts = gather(init, freezer)?;
     let sum = |of: fn(&Process) -> u64| facts.processes.iter().map(of).sum();
+    let mut blockers = judge::judge(&facts, mounts);
+    blockers.extend(zombies::unrestorable(facts.processes.iter().map(|process| process.pid)));
     Ok(Report {
-        blockers: judge::judge(&facts, mounts),
+        blockers,
         processes: facts.processes.len(),
         resident_bytes: sum(|process| process.memory.total()),
         shared_bytes: sum(|process| process.memory.nameless_bytes),

@@ -94,6 +94,11 @@ pub enum Blocker {
         /// The size of the largest deleted file that can be carried.
         limit_bytes: u64,
     },
+    /// A zombie's session leader is a zombie, too.
+    Zombies {
+        /// The name of the zombie's program.
+        command: String,
+    },
     /// A file is open that the node has replaced or deleted, on a read-only mount.
     Replaced {
         /// The process.
@@ -288,6 +293,7 @@ impl Blocker {
             | Self::OutsideFile { .. }
             | Self::Deleted { .. }
             | Self::Replaced { .. }
+            | Self::Zombies { .. }
             | Self::OutsidePeer { .. }
             | Self::NotAccepted { .. }
             | Self::Locked { .. }
@@ -311,6 +317,7 @@ impl Blocker {
                 "{process} uses the deleted file {} of {bytes} bytes, a ghost over the limit of {limit_bytes}",
                 path.display()
             ),
+            Self::Zombies { command } => format!("{command:?} and the leader of its session are zombies"),
             Self::Replaced { process, path } => {
                 format!("{process} still has an earlier version of {} open", path.display())
             }
@@ -354,6 +361,7 @@ impl Blocker {
             Self::InContainer { blocker, .. } => blocker.advice(),
             Self::OpenTwice { .. } => "let them talk over TCP, or through files with names",
             Self::OutsideFile { .. } => "start the container again without it",
+            Self::Zombies { .. } => "start the program under an init that reaps orphans, such as tini",
             Self::Replaced { .. } => "let the program open the file again, or restart it",
             Self::Deleted { .. } => "let the program close it, or keep it under a name",
             Self::OutsidePeer { .. } => "close that connection, or talk over TCP",

@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
 use super::report::{Blocker, Report};
+use super::{PreflightError, diag};
 use crate::freezer::{Freezer, FreezerError};
 
 impl Report {
@@ -42,9 +43,35 @@ pub fn open_twice<'a>(
     Ok(None)
 }
 
+/// Whether a Unix socket connects two containers, which share the network of `init`. Such a connection may be gone in a moment.
+///
+/// # Errors
+/// When the processes or the sockets can't be listed.
+pub fn are_connected<'a>(
+    init: i32,
+    containers: impl Iterator<Item = &'a Freezer>,
+) -> Result<bool, PreflightError> {
+    let mut owners = BTreeMap::new();
+    for (number, freezer) in containers.enumerate() {
+        let files =
+            freezer.pids()?.into_iter().flat_map(descriptors).filter_map(|fd| fs::metadata(fd.path()).ok());
+        owners.extend(files.filter(|file| file.file_type().is_socket()).map(|socket| (socket.ino(), number)));
+    }
+    let sockets = diag::unix_sockets(init).map_err(|cause| PreflightError::Init { init, cause })?;
+    let mut pairs = sockets.iter().flat_map(|(inode, socket)| {
+        socket.peer.iter().chain(&socket.waiting).map(move |other| (inode, other))
+    });
+    Ok(pairs
+        .any(|(one, other)| owners.get(one).zip(owners.get(other)).is_some_and(|(one, other)| one != other)))
+}
+
+fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
+}
+
 /// The open files of a process whose contents go into CRIU's images, each with its device and inode.
 fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
-    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(|fd| {
+    descriptors(pid).filter_map(|fd| {
         let is_copied =
             |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
         let file = fs::metadata(fd.path()).ok().filter(is_copied)?;

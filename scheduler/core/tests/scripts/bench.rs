@@ -172,10 +172,7 @@ impl Bench {
                 spec: Box::new(spec(words)),
                 etag,
             },
-            "manifest" => {
-                let spec = serde_json::from_str(&words.rest(2)).unwrap();
-                Op::ApplyWorkload { name: words.at(1).parse().unwrap(), labels: Labels::new(), spec, etag }
-            }
+            "manifest" => manifest(words),
             "scale" => {
                 let replicas = words.at(2).parse().unwrap();
                 Op::ScaleWorkload { name: words.at(1).parse().unwrap(), replicas, etag }
@@ -477,6 +474,11 @@ fn about(number: u8, words: &Words<'_>) -> About {
             ..Capabilities::default()
         },
     }
+}
+
+fn manifest(words: &Words<'_>) -> Op {
+    let spec = serde_json::from_str(&words.rest(2)).unwrap();
+    Op::ApplyWorkload { name: words.at(1).parse().unwrap(), labels: Labels::new(), spec, etag: None }
 }
 
 fn spec(words: &Words<'_>) -> WorkloadSpec {

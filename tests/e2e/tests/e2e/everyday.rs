@@ -44,6 +44,7 @@ fn habits_of_images_survive_moves_and_checkpoints() -> Result<()> {
     with("everyday", Size { schedulers: 1, nodes: 2 }, |cluster| {
         import(cluster)?;
         refusals(cluster)?;
+        zombies(cluster)?;
         for (name, container, look) in [("server", SERVER, server as Look), ("locked", LOCKED, locked)] {
             let task = format!("{name}-0");
             cluster.apply(&manifest(name, container))?;
@@ -113,6 +114,18 @@ fn prints(cluster: &Cluster, task: &str, table: &[(&str, &str)]) -> Result<()> {
         let line = lines.next().unwrap_or_default();
         ensure!(line == *expected, "`{command}` in {task} printed {line:?}, not {expected:?}");
     }
+    Ok(())
+}
+
+/// A checkpoint of these zombies would stop its task, and could never be restored.
+fn zombies(cluster: &Cluster) -> Result<()> {
+    cluster.apply(&manifest(
+        "dead",
+        r#"command: [sh, -c, "setsid sh -c 'sleep 1 & exec sleep 0.5' & exec sleep 999"]"#,
+    ))?;
+    wait::settled("two zombies", SOON, || prints(cluster, "dead-0", &[("ps -o stat | grep -c Z", "2")]))?;
+    let said = cluster.ctl_refused(&["checkpoint", "create", "dead-0"], &[])?;
+    ensure!(said.contains("are zombies"), "{said}");
     Ok(())
 }
 

@@ -140,7 +140,7 @@ fn images(cluster: &Cluster) -> Result<()> {
     import("empty.tar", b"", &["empty.tar"])?;
     import("noise.tar", &[7; 4096], &["noise.tar", "archive"])?;
     import("truncated.tar", &good[..good.len() / 2], &["truncated.tar", "archive"])?;
-    import("digest.tar", &damaged(&good)?, &["digest.tar", "digest"])?;
+    import("digest.tar", &damaged(&good), &["digest.tar", "digest"])?;
     for (name, archive, entry) in hostile()? {
         import(name, &archive, &[name, entry])?;
     }
@@ -149,11 +149,11 @@ fn images(cluster: &Cluster) -> Result<()> {
 }
 
 /// The archive with one byte of its largest file, a layer, changed.
-fn damaged(good: &[u8]) -> Result<Vec<u8>> {
-    let magic = good.windows(3).position(|bytes| bytes == [0x1f, 0x8b, 8]).context("no gzip layer")?;
+fn damaged(good: &[u8]) -> Vec<u8> {
+    // The blobs are in the order of their digests, but one layer is nearly all of the archive.
     let mut bytes = good.to_vec();
-    bytes[magic + 2_000] ^= 1;
-    Ok(bytes)
+    bytes[good.len() / 2] ^= 1;
+    bytes
 }
 
 /// Docker archives whose layer climbs out, and the entry that does: by its name, and by a hard link to what a symbolic
