@@ -141,6 +141,7 @@ mod tests {
         let mut header = tar::Header::new_ustar();
         header.set_path("file").unwrap();
         header.set_size(5);
+        header.set_mode(0o644);
         header.set_cksum();
         for (content, is_whole) in [("hello", true), ("hell", false)] {
             let (layer, dir) = (header.as_bytes().chain(content.as_bytes()), tempfile::tempdir().unwrap());
