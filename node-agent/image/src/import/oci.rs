@@ -100,7 +100,7 @@ impl Reader<'_, '_> {
         Ok(None)
     }
 
-    /// Stages configuration and layers of a manifest, where they are not in the store already.
+    /// Stages configuration and layers of a manifest. The archive may leave out what the store has.
     fn stage_blobs(&mut self, manifest: &Digest) -> Result<(), ImportError> {
         #[derive(Deserialize)]
         struct Manifest {
@@ -119,12 +119,9 @@ impl Reader<'_, '_> {
         let path = blob_path(digest);
         let known =
             self.staging.find(digest).map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
-        let blob = match known {
-            Some(blob) => blob,
-            None => {
-                self.source.find(&path, self.staging)?.ok_or(ImportError::Missing { path: path.clone() })?
-            }
-        };
+        // A damaged archive is refused on every node, also on one whose store has the blob.
+        let blob = self.source.find(&path, self.staging)?.or(known);
+        let blob = blob.ok_or(ImportError::Missing { path: path.clone() })?;
         if blob.digest != *digest {
             return Err(ImportError::WrongDigest { entry: path, actual: blob.digest });
         }

@@ -140,7 +140,7 @@ fn images(cluster: &Cluster) -> Result<()> {
     import("empty.tar", b"", &["empty.tar"])?;
     import("noise.tar", &[7; 4096], &["noise.tar", "archive"])?;
     import("truncated.tar", &good[..good.len() / 2], &["truncated.tar", "archive"])?;
-    import("digest.tar", &damaged(&good), &["digest.tar", "digest"])?;
+    import("digest.tar", &damaged(&good), &["digest.tar", "has the digest"])?;
     for (name, archive, entry) in hostile()? {
         import(name, &archive, &[name, entry])?;
     }
