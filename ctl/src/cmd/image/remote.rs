@@ -46,7 +46,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = PULL_EXAMPLES)]
 pub(super) struct PullArgs {
-    /// The images, each as NAME[:TAG] or NAME@DIGEST
+    /// The images, each as NAME, NAME:TAG or NAME@DIGEST
     #[arg(required = true, value_name = "REFERENCE")]
     references: Vec<String>,
     /// The kind of processor, instead of the node's oldest variant
