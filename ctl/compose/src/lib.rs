@@ -85,11 +85,11 @@ pub struct Need {
 /// How far another service must have come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// Its containers were started.
+    /// The other workload's containers were started.
     Started,
-    /// Its health check has succeeded.
+    /// The other workload's health check has succeeded.
     Healthy,
-    /// It has ended with exit code 0.
+    /// The other workload has ended with exit code 0.
     Completed,
 }
 

@@ -79,7 +79,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// Reading.
+/// The methods that read a node.
 impl Node {
     pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
         self.place.remark(text)

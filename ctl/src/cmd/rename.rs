@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// The workload
     #[arg(value_name = "WORKLOAD")]
     old: String,
-    /// Its new name
+    /// The workload's new name
     #[arg(value_name = "NAME")]
     new: String,
     /// Agree that the workload's tasks are replaced

@@ -214,7 +214,7 @@ fn of_node(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -
     Ok(())
 }
 
-/// `PATH[:OPTION,...]`
+/// Converts the items of `tmpfs`, each written as `PATH[:OPTION,...]`.
 pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     for item in service.node.items_at("tmpfs")? {
         let (path, options) = item.text()?.split_once(':').unwrap_or((item.text()?, "rw"));

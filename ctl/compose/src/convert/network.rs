@@ -81,7 +81,7 @@ fn name_peers<'g>(
     Ok(peers.iter().map(|(workload, ..)| *workload).collect())
 }
 
-/// `NAME[:ALIAS]`
+/// Reads a link, written as `NAME[:ALIAS]`.
 fn links(service: &Service<'_>, groups: &[Group<'_>], spec: &mut Node) -> Result {
     for link in service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?) {
         let (name, alias) = link.text()?.split_once(':').unwrap_or((link.text()?, link.text()?));

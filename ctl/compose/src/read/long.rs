@@ -86,7 +86,7 @@ fn absolute(path: &Node, dir: &str) -> Result<Node> {
     Ok(path.with_text(cleaned(&Path::new(dir).join(path.text()?)).to_string_lossy()))
 }
 
-/// `[SOURCE:]TARGET[:OPTIONS]`
+/// Gives a mount its long form. The short form is `[SOURCE:]TARGET[:OPTIONS]`.
 fn volume(item: &mut Node) -> Result {
     if let Ok(text) = item.text() {
         let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
@@ -114,7 +114,7 @@ fn volume(item: &mut Node) -> Result {
     Ok(())
 }
 
-/// `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`
+/// Gives a port its long form. The short form is `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`.
 fn port(item: &mut Node) -> Result {
     let Ok(text) = item.text() else { return Ok(()) };
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
