@@ -270,19 +270,14 @@ fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
     }
     let tasks = || std::fs::read_dir(format!("/proc/{}/task", program.pid())).expect("tasks").flatten();
     let ran = |path: &std::path::Path| std::fs::read_to_string(path.join("schedstat")).unwrap_or_default();
-    // The program executes itself anew now and then, and has only one thread for a moment.
-    let mut looks = (0..2000).map(|_| {
-        thread::sleep(Duration::from_millis(10));
-        tasks().map(|task| (ran(&task.path()), task.path())).collect::<Vec<_>>()
-    });
-    let before = looks.find(|threads| threads.len() >= 4).expect("the program's threads");
+    let before: Vec<_> = tasks().map(|task| (ran(&task.path()), task.path())).collect();
     // On a busy machine a thread may have to wait for a processor. One that is still stopped never runs.
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
         thread::sleep(Duration::from_millis(50));
         // All but the test harness's own, which waits.
         let still = before.iter().filter(|(before, task)| ran(task) == *before).count();
-        if still <= 1 {
+        if still <= 1 && before.len() >= 4 {
             break;
         }
         assert!(Instant::now() < deadline, "{still} of {} threads have not run since", before.len());
