@@ -33,6 +33,7 @@ use crate::freezer::{Freezer, FreezerError};
 use crate::locks::Looking;
 use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::sockets::{self, SocketError};
+use crate::terminals;
 use crate::watches;
 use crate::withhold::{self, Carried};
 
@@ -198,6 +199,7 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     fs::write(&settings, content).map_err(|cause| DumpError::Directory { path: settings.clone(), cause })?;
     let mut request = request(spec, watched, images.as_raw_fd(), logs.as_raw_fd());
     request.options.get_or_insert_default().external.extend(shared_pids(spec)?);
+    request.options.get_or_insert_default().external.extend(terminals::external(spec.init));
     let result =
         session.run(&request, &spec.logs.join(LOG), &mut |notification| run.answer(criu, &notification));
     drop(session);
@@ -339,7 +341,9 @@ impl<'a> Run<'a> {
         }
         let locks =
             self.locks.take().map_or(Ok(Vec::new()), Looking::end).map_err(|error| refusal(&error))?;
-        let manifest = Manifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
+        let mut manifest = Manifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
+        manifest.terminals =
+            terminals::note(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
         manifest.write(&self.spec.images).map_err(|error| refusal(&error))?;
         let fate = (self.hooks.held)(&self.phases);
         self.phases.held = self.lap();

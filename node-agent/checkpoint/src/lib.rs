@@ -16,6 +16,7 @@
 //!   killed
 //! - [`withhold`]: memory that CRIU must not see
 //! - [`locks`]: file locks, and those that a restore would lose
+//! - [`terminals`]: controlling terminals, which a restore would lose
 //! - [`files`]: a directory tree as a stream of checked chunks, and back
 
 pub mod criu;
@@ -35,6 +36,7 @@ pub mod ranges;
 pub mod restore;
 pub mod sockets;
 mod sys;
+pub mod terminals;
 mod together;
 pub mod traced;
 #[cfg(target_arch = "x86_64")]

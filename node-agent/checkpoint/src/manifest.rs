@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::locks::HeldLock;
+use crate::terminals::Terminal;
 
 /// The file's name within the directory of the images. CRIU ignores the file.
 const NAME: &str = "dray.json";
@@ -55,6 +56,9 @@ pub struct Manifest {
     /// The file locks that the container's processes held. Descriptions by earlier versions of Dray have none.
     #[serde(default)]
     pub locks: Vec<HeldLock>,
+    /// The container's terminals. Descriptions by earlier versions of Dray have none.
+    #[serde(default)]
+    pub terminals: Vec<Terminal>,
 }
 
 /// Why a description can't be written, read or used.
@@ -107,7 +111,7 @@ impl Manifest {
     /// Makes a description.
     #[must_use]
     pub fn new(stdio: StdioPipes, mounts: impl IntoIterator<Item = PathBuf>, locks: Vec<HeldLock>) -> Self {
-        Self { format: FORMAT, stdio, mounts: mounts.into_iter().collect(), locks }
+        Self { format: FORMAT, stdio, mounts: mounts.into_iter().collect(), locks, terminals: Vec::new() }
     }
 
     /// Writes the description beside the images.

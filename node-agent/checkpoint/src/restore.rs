@@ -36,6 +36,7 @@ use crate::freezer::Freezer;
 use crate::inject::{InjectError, visit};
 use crate::locks::{self, HeldLock, LockError};
 use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
+use crate::terminals;
 
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "restore.log";
@@ -244,6 +245,7 @@ impl Prepared {
             criu: self.pid().cast_signed(),
             joins: self.main.zip(self.spec.shares),
             joining: None,
+            terminals: terminals::Restoring::of(manifest.terminals),
             moves: Some(QuickMoves::begin(&self.spec.cgroups)),
             hook,
             init: None,
@@ -350,6 +352,7 @@ struct Run<'a> {
     /// The init of the task's main container, and what is shared with it.
     joins: Option<(i32, Shares)>,
     joining: Option<Joining>,
+    terminals: terminals::Restoring,
     /// Makes moves between cgroups quick until the init is in its cgroups. Later hooks may fork, and need a process without
     /// other threads.
     moves: Option<QuickMoves>,
@@ -364,6 +367,7 @@ impl Run<'_> {
         let worked = self.lap();
         self.init = notification.pid.or(self.init);
         self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
+        self.terminals.on(&notification.event, self.init, self.cgroups).map_err(|error| refusal(&error))?;
         match notification.event {
             Event::SetupNamespaces => {
                 self.phases.restore += worked;

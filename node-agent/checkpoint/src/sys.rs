@@ -28,6 +28,7 @@ pub(crate) mod process;
 pub(crate) mod protect;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod ptrace;
+pub(crate) mod terminal;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod uffd;
 

@@ -3,6 +3,7 @@
 #[path = "../../checkpoint/tests/memory/mod.rs"]
 mod memory;
 mod node;
+mod terminals;
 
 use std::cell::Cell;
 use std::os::unix::fs::symlink;

@@ -71,6 +71,21 @@ impl Visit {
         Ok(())
     }
 
+    /// Visits a process that this thread traces already, and that has just left a system call. It stays traced and stopped.
+    pub(crate) fn between_calls<T>(
+        pid: i32,
+        errand: impl FnOnce(&mut Self) -> Result<T, InjectError>,
+    ) -> Result<T, InjectError> {
+        let mut visit = Self::to(pid)?;
+        visit.hold()?;
+        let done = errand(&mut visit);
+        if let State::Held(found) | State::Called(found) = std::mem::replace(&mut visit.state, State::Apart) {
+            visit.put_back(&found)?;
+            visit.unblock(&found)?;
+        }
+        done
+    }
+
     /// The descriptors through which the process is reached.
     pub(super) fn descriptors(&self) -> [RawFd; 2] {
         [self.process.as_raw_fd(), self.memory.as_raw_fd()]

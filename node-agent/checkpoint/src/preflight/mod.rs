@@ -26,6 +26,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::freezer::{Freezer, FreezerError};
+use crate::terminals;
 use diag::Waiting;
 use facts::{Facts, Process};
 pub use report::{Blocker, Name, Object, Report, Resource};
@@ -81,6 +82,7 @@ fn look(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, Pref
     let sum = |of: fn(&Process) -> u64| facts.processes.iter().map(of).sum();
     let mut blockers = judge::judge(&facts, mounts);
     blockers.extend(zombies::unrestorable(facts.processes.iter().map(|process| process.pid)));
+    blockers.extend(of_terminals(&facts.processes));
     Ok(Report {
         blockers,
         processes: facts.processes.len(),
@@ -91,6 +93,14 @@ fn look(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, Pref
         bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
         locker: judge::locker(&facts.processes),
     })
+}
+
+fn of_terminals(processes: &[Process]) -> Vec<Blocker> {
+    let read = |process: &Process| {
+        let open = process.descriptors.iter().filter(|fd| terminals::is_terminal(&fd.link));
+        terminals::Process::read(process.pid, &open.map(|fd| fd.fd).collect::<Vec<_>>()).ok()
+    };
+    terminals::blockers(&processes.iter().filter_map(read).collect::<Vec<_>>())
 }
 
 fn gather(init: i32, freezer: &Freezer) -> Result<Facts, PreflightError> {

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::terminals::Obstacle;
+
 mod object;
 
 pub use object::Object;
@@ -144,6 +146,13 @@ pub enum Blocker {
     Entered {
         /// The process.
         process: Name,
+    },
+    /// A process uses a terminal in a way that can't be restored.
+    Terminal {
+        /// The process.
+        process: Name,
+        /// What the process does.
+        obstacle: Obstacle,
     },
     /// A process has a namespace of its own.
     Namespace {
@@ -300,6 +309,7 @@ impl Blocker {
             | Self::Traced { .. }
             | Self::Entered { .. }
             | Self::Namespace { .. }
+            | Self::Terminal { .. }
             | Self::Bits32 { .. } => self.fact_of_process(),
         }
     }
@@ -339,6 +349,7 @@ impl Blocker {
                 format!("{process} was started in the container from outside (exec)")
             }
             Self::Namespace { process, kind } => format!("{process} has a {kind} namespace of its own"),
+            Self::Terminal { process, obstacle } => format!("{process} {obstacle}"),
             Self::Bits32 { process } => {
                 format!("{process} is a 32-bit program, which the target's kernel doesn't run")
             }
@@ -370,6 +381,7 @@ impl Blocker {
             Self::Traced { .. } => "detach the debugger",
             Self::Entered { .. } => "wait for it or end it",
             Self::Namespace { .. } => "run the program without its own sandbox",
+            Self::Terminal { obstacle, .. } => obstacle.advice(),
             Self::Bits32 { .. } => "choose another target, or run a 64-bit build",
             Self::Mount { .. } => "unmount it, or let the program write to a directory",
             Self::NoSuchPath { .. } => "choose a target with the same kernel configuration and cgroup layout",

@@ -21,7 +21,7 @@ pub(crate) enum Resume {
 /// Why a tracee has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// The tracee was interrupted, or its whole process is stopped (`PTRACE_EVENT_STOP`). It hasn't looked for signals yet.
+    /// The tracee was interrupted, is new, has forked, or its whole process is stopped. It hasn't looked for signals yet.
     Trap,
     /// The tracee enters or leaves a system call.
     Call,
@@ -42,6 +42,12 @@ pub(crate) fn seize_or_kill(tid: i32) -> io::Result<()> {
 /// Suspends the tracee's seccomp filters for as long as it is traced.
 pub(crate) fn suspend_filters(tid: i32) -> io::Result<()> {
     let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP;
+    request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize)
+}
+
+/// Has the kernel trace all processes that the tracee forks from now on, and their children.
+pub(crate) fn follow_forks(tid: i32) -> io::Result<()> {
+    let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_TRACEFORK;
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize)
 }
 
@@ -134,9 +140,22 @@ pub(crate) fn await_stop(tid: i32) -> io::Result<Stop> {
     stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
 }
 
+/// Waits until any tracee of this thread stops. A tracee that ends is passed on to its parent. An error if none is left.
+pub(crate) fn await_any() -> io::Result<(i32, Stop)> {
+    loop {
+        let mut status = 0;
+        // SAFETY: `status` outlives the call and is what waitpid(2) writes to.
+        match unsafe { libc::waitpid(-1, &raw mut status, libc::__WALL | libc::__WNOTHREAD) } {
+            -1 => return Err(io::Error::last_os_error()),
+            tid if libc::WIFSTOPPED(status) => return Ok((tid, meaning(status >> 8))),
+            _ended => {}
+        }
+    }
+}
+
 fn meaning(status: i32) -> Stop {
     match (status >> 8, status & 0xff) {
-        (libc::PTRACE_EVENT_STOP, _) => Stop::Trap,
+        (libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_FORK, _) => Stop::Trap,
         (_, signal) if signal == libc::SIGTRAP | 0x80 => Stop::Call,
         (_, signal) => Stop::Signal(signal),
     }
