@@ -4,7 +4,6 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use nix::sys::signal::killpg;
 use procfs::FromRead;
 use procfs::process::Stat;
 use rustix::fs::{FileType, fstat, major, minor};
@@ -30,8 +29,6 @@ pub(crate) struct Process {
     /// The number of the controlling terminal.
     pub(super) terminal: Option<u32>,
     pub(super) is_in_foreground: bool,
-    /// The terminal's foreground group on this machine, if no process is left in that group.
-    pub(super) empty_foreground: Option<i32>,
     pub(super) open: Vec<Open>,
 }
 
@@ -67,7 +64,6 @@ impl Process {
                 .and_then(|all| all.split_whitespace().last()?.parse().ok())
                 .ok_or(io::ErrorKind::InvalidData)
         };
-        let is_empty = |group: &i32| *group > 0 && killpg(nix::unistd::Pid::from_raw(*group), None).is_err();
         Ok(Self {
             pid,
             name: Name { pid: inside("NSpid:")?, command: stat.comm },
@@ -75,7 +71,6 @@ impl Process {
             group: inside("NSpgid:")?,
             terminal: number(stat.tty_nr.cast_unsigned().into()),
             is_in_foreground: stat.pgrp == stat.tpgid,
-            empty_foreground: Some(stat.tpgid).filter(is_empty),
             open: descriptors.iter().filter_map(|fd| Open::of(&fetch(pid, *fd).ok()?)).collect(),
         })
     }

@@ -6,6 +6,9 @@
 //!
 //! **The session of the container's own terminal.** CRIU asks the first process that has the terminal open. If that process
 //! has passed the terminal on to another session, as `dumb-init` does, CRIU notes no session, and its restore fails.
+//!
+//! **A foreground job that has ended.** A shell has one after each command, until it takes the terminal back. CRIU can't put
+//! a group without processes into the foreground. So the images name the leader's group instead, and we correct that later.
 
 use std::fs;
 use std::io;
@@ -73,7 +76,7 @@ struct TerminalFile {
 /// A part of CRIU's `tty_info_entry`.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Settings {
-    /// For a slave, twice the terminal's number.
+    /// Twice the terminal's number, and one more for the master.
     #[prost(uint32, tag = "1")]
     id: u32,
     #[prost(int32, tag = "6")]
@@ -93,11 +96,11 @@ pub(super) fn have_terminals(images: &Path) -> bool {
     images.join(SETTINGS).exists()
 }
 
-/// Adds the paths and the sessions.
-pub(super) fn complete(images: &Path, terminals: &[Terminal]) -> Result<(), TerminalError> {
+/// Adds the paths and the sessions. The terminals get those foreground groups that only the images know.
+pub(super) fn complete(images: &Path, terminals: &mut [Terminal]) -> Result<(), TerminalError> {
     change(&images.join(FILES), add_paths)?;
     change(&images.join(SETTINGS), |entries| {
-        entries.iter_mut().try_for_each(|entry| add_session(entry, terminals))
+        terminals.iter_mut().try_for_each(|terminal| add_session(entries, terminal))
     })
 }
 
@@ -118,13 +121,17 @@ fn add_paths(entries: &mut Vec<Vec<u8>>) -> io::Result<()> {
     Ok(())
 }
 
-fn add_session(entry: &mut Vec<u8>, terminals: &[Terminal]) -> io::Result<()> {
-    let found = Settings::decode(entry.as_slice())?;
-    let terminal = terminals.iter().find(|terminal| found.session == 0 && terminal.number * 2 == found.id);
-    if let Some(session) = terminal.and_then(|terminal| terminal.session.as_ref()) {
-        let foreground = session.foreground.unwrap_or(session.leader);
-        // If a message has a field twice, the later one counts.
-        entry.extend(Settings { session: session.leader, foreground, ..found }.encode_to_vec());
+fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<()> {
+    let Some(session) = &mut terminal.session else { return Ok(()) };
+    let foreground = session.foreground.unwrap_or(session.leader);
+    for entry in entries {
+        let found = Settings::decode(entry.as_slice())?;
+        let wanted = Settings { session: session.leader, foreground, ..found };
+        if found.id / 2 == terminal.number && found != wanted {
+            session.foreground = session.foreground.or((found.foreground != 0).then_some(found.foreground));
+            // If a message has a field twice, the later one counts.
+            entry.extend(wanted.encode_to_vec());
+        }
     }
     Ok(())
 }

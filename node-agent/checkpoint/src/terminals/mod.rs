@@ -56,7 +56,7 @@ pub struct Terminal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Session {
     leader: i32,
-    /// The foreground group. None if the group has only zombies.
+    /// The foreground group. None if its job has ended, and its number is unknown.
     foreground: Option<i32>,
     /// The processes that have the terminal. Other processes of the session have given it up, or are older than it.
     members: BTreeSet<i32>,
@@ -100,8 +100,8 @@ pub(crate) fn note(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, Te
     if let Some(blocker) = blockers(&processes).into_iter().next() {
         return Err(TerminalError::Blocked(blocker));
     }
-    let terminals = plan::terminals(&processes);
-    images::complete(images, &terminals)?;
+    let mut terminals = plan::terminals(&processes);
+    images::complete(images, &mut terminals)?;
     Ok(terminals)
 }
 

@@ -23,11 +23,6 @@ pub enum Obstacle {
     NoSession,
     /// `/dev/tty` is open, but opening it again would give another terminal, or none.
     Former,
-    /// The foreground group has no process. The kernel puts no such group into the foreground.
-    EmptyForeground {
-        /// The group's number on the node. A shell has an empty one for a moment after each job, but never the same.
-        group: i32,
-    },
     /// `/dev/tty` is open more often than CRIU allows.
     TooMany,
 }
@@ -39,7 +34,6 @@ impl fmt::Display for Obstacle {
             Self::NotOpen => f.write_str("has a controlling terminal that no process has open"),
             Self::NoSession => f.write_str("has the container's terminal open, which controls no session"),
             Self::Former => f.write_str("has /dev/tty open, but that terminal no longer controls it"),
-            Self::EmptyForeground { .. } => f.write_str("has a terminal whose foreground job has ended"),
             Self::TooMany => write!(f, "has one of more than {MOST_ALIASES} descriptors of /dev/tty"),
         }
     }
@@ -51,7 +45,6 @@ impl Obstacle {
         match self {
             Self::NotOpen | Self::NoSession => "run the container without `tty: true`",
             Self::Former => "end that process, or let it close /dev/tty",
-            Self::EmptyForeground { .. } => "end that session, or start a job in it",
             Self::TooMany => "end some shells",
         }
     }
@@ -74,7 +67,8 @@ pub(crate) fn blockers(processes: &[Process]) -> Vec<Blocker> {
     let no_session = living.into_iter().filter(|number| has_no_session(*number));
     let leaders = processes.iter().filter(|process| process.is_leader);
     leaders
-        .filter_map(|leader| Some((leader, of_leader(leader, processes)?)))
+        .filter(|leader| leader.terminal.is_some_and(|number| opener(number, processes).is_none()))
+        .map(|leader| (leader, Obstacle::NotOpen))
         .chain(
             no_session
                 .filter_map(|number| Some((holder(number, End::Slave, processes)?, Obstacle::NoSession))),
@@ -94,17 +88,10 @@ pub(super) fn corrections(
 ) -> Option<Vec<(i32, Request)>> {
     let found = session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
     let request = |process: &Process| match process.is_leader {
-        true => wanted.foreground.filter(|_| found.foreground != wanted.foreground).map(Request::Foreground),
+        true => (found.foreground != wanted.foreground).then_some(Request::Foreground(wanted.foreground)),
         false => (!wanted.members.contains(&process.name.pid)).then_some(Request::GiveUp),
     };
     Some(members(number, processes).filter_map(|process| Some((process.pid, request(process)?))).collect())
-}
-
-fn of_leader(leader: &Process, processes: &[Process]) -> Option<Obstacle> {
-    match opener(leader.terminal?, processes) {
-        None => Some(Obstacle::NotOpen),
-        Some(_) => leader.empty_foreground.map(|group| Obstacle::EmptyForeground { group }),
-    }
 }
 
 fn terminal(number: u32, processes: &[Process]) -> Terminal {

@@ -38,8 +38,10 @@ fn children_keep_the_terminal_of_the_container() {
         "child { child {} }",
         // nginx opens the terminal a second time, as /dev/stderr.
         "opened '/dev/stderr'; child { foreground *STDIN }",
+        "setuid 101; child { opened '/dev/tty' }; child { take((terminal)[1]); child {} }",
         // dumb-init passes the terminal on.
         "give_up *STDIN; child { take *STDIN; child {} }",
+        "give_up *STDIN; child { take *STDIN; briefly { foreground *STDIN } }",
     ] {
         Task::start(perl(script)).moved().moved();
     }
@@ -59,6 +61,12 @@ fn a_nested_shell_keeps_its_job_control() {
 }
 
 #[test]
+fn a_job_that_has_ended_stays_in_the_foreground() {
+    let script = "briefly { foreground *STDIN }; END { print 'group ', tcgetpgrp(0), qq(.\n) while sleep 1 }";
+    Task::start(perl(script)).moved().moved().says("group 2.");
+}
+
+#[test]
 fn preflight_names_what_cannot_be_restored() {
     for (script, fact) in [
         (
@@ -70,7 +78,6 @@ fn preflight_names_what_cannot_be_restored() {
             "child { opened '/dev/tty'; setsid }",
             "2 (perl) has /dev/tty open, but that terminal no longer controls it",
         ),
-        ("briefly { foreground *STDIN }", "1 (perl) has a terminal whose foreground job has ended"),
         ("opened '/dev/tty' for 1 .. 65", "1 (perl) has one of more than 64 descriptors of /dev/tty"),
     ] {
         let task = Task::start(perl(script));
@@ -90,7 +97,7 @@ fn a_false_description_makes_the_restore_fail() {
         ("openers", json!([]), "Unable to open"),
         ("session/leader", json!(2), "doesn't fit"),
         ("session/members", json!([1, 2, std::process::id()]), "doesn't fit"),
-        ("session/foreground", json!(std::process::id()), "No such process"),
+        ("session/foreground", json!(-1), "Invalid argument"),
     ] {
         let mut description = truth.clone();
         *description.pointer_mut(&format!("/terminals/0/{field}")).expect("the field") = lie;

@@ -37,6 +37,6 @@ child {
 my $early = opened '/dev/null';
 for (1, 2) {
     my (undef, $slave) = terminal;
-    child { take $slave; close $slave; child {} };
+    child { take $slave; briefly { foreground $slave }; close $slave; child {} };
     close $_ for $slave, $early;
 }
