@@ -38,4 +38,12 @@ impl Clock {
         self.began_us = unix_us();
         self.began = Instant::now();
     }
+
+    /// Makes a step of its own of the end of the last step.
+    pub(crate) fn split(&mut self, name: &str, took_us: u64) {
+        let Some(last) = self.steps.last_mut() else { return };
+        last.took_us = last.took_us.saturating_sub(took_us);
+        let began_us = last.began_us + last.took_us;
+        self.steps.push(Step { side: self.side, name: name.into(), began_us, took_us });
+    }
 }

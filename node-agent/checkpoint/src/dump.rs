@@ -34,6 +34,7 @@ use crate::locks::Looking;
 use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::sockets::{self, SocketError};
 use crate::terminals;
+use crate::verify::Noting;
 use crate::watches;
 use crate::withhold::{self, Carried};
 
@@ -123,6 +124,8 @@ pub struct Phases {
     pub freeze: Duration,
     /// The dump by CRIU. The container was frozen.
     pub dump: Duration,
+    /// The part of `dump` in which CRIU waited for the snapshot that the restored container is compared with.
+    pub snapshot: Duration,
     /// Whether CRIU was kept from seeing the memory that the caller carries. If not, the images have that memory, too.
     pub withheld: bool,
     /// The `held` hook, in which the caller decided.
@@ -280,6 +283,7 @@ struct Run<'a> {
     phases: Phases,
     carried: Carried,
     locks: Option<Looking>,
+    snapshot: Option<Noting>,
     withholding: Option<Arc<AtomicBool>>,
     fate: Option<Decided>,
 }
@@ -288,14 +292,24 @@ impl<'a> Run<'a> {
     fn new(spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Self {
         let (phases, carried) = (Phases::default(), Carried::new());
         let since = Instant::now();
-        Self { spec, hooks, since, phases, carried, locks: None, withholding: None, fate: None }
+        Self {
+            spec,
+            hooks,
+            since,
+            phases,
+            carried,
+            locks: None,
+            snapshot: None,
+            withholding: None,
+            fate: None,
+        }
     }
 
     fn answer(&mut self, criu: i32, notification: &Notification) -> Answer {
         match notification.event {
             Event::PreDump => self.freeze(),
-            Event::QueryExtFiles => self.withhold(criu),
-            Event::PostDump => self.hold(),
+            Event::QueryExtFiles => self.begin_snapshot().and_then(|()| self.withhold(criu)),
+            Event::PostDump => self.end_snapshot().and_then(|()| self.hold()),
             Event::PreRestore
             | Event::SetupNamespaces
             | Event::PostSetupNamespaces
@@ -316,6 +330,26 @@ impl<'a> Run<'a> {
         sockets::ask_for_acknowledgements(&self.spec.freezer).map_err(|error| refusal(&error))?;
         self.locks = Some(Looking::begin(self.spec.freezer.clone()));
         self.phases.freeze = self.lap();
+        Ok(())
+    }
+
+    /// CRIU has seized all tasks, and has changed nothing of them yet.
+    fn begin_snapshot(&mut self) -> Answer {
+        let began = Instant::now();
+        let noting = Noting::begin(self.spec.init, &self.spec.freezer, self.spec.stdio);
+        self.snapshot = Some(noting.map_err(|error| refusal(&error))?);
+        self.phases.snapshot += began.elapsed();
+        Ok(())
+    }
+
+    fn end_snapshot(&mut self) -> Answer {
+        let began = Instant::now();
+        let noting = self
+            .snapshot
+            .take()
+            .ok_or_else(|| Refused::because("this CRIU is too old: run deploy/setup-host.sh"))?;
+        noting.end(&self.spec.images).map_err(|error| refusal(&error))?;
+        self.phases.snapshot += began.elapsed();
         Ok(())
     }
 

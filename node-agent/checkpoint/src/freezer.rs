@@ -109,6 +109,11 @@ impl Freezer {
         }
     }
 
+    /// Whether this is the freezer of cgroup v2. A machine with both versions uses that of v1.
+    pub(crate) fn is_unified(&self) -> bool {
+        self.interface == Interface::V2
+    }
+
     /// The cgroup's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {

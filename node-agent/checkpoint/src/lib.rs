@@ -15,6 +15,7 @@
 //! - [`freezer`], [`traced`], [`sockets`]: what keeps a container stopped, who still holds it, and what heals it if CRIU was
 //!   killed
 //! - [`withhold`]: memory that CRIU must not see
+//! - [`verify`]: a restored container is compared with the frozen one, and gets back what CRIU loses
 //! - [`locks`]: file locks, and those that a restore would lose
 //! - [`terminals`]: controlling terminals, which a restore would lose
 //! - [`files`]: a directory tree as a stream of checked chunks, and back
@@ -39,6 +40,7 @@ mod sys;
 pub mod terminals;
 mod together;
 pub mod traced;
+pub mod verify;
 #[cfg(target_arch = "x86_64")]
 mod vmas;
 mod watches;

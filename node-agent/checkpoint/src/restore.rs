@@ -1,10 +1,13 @@
 //! Restores a container from a directory of images. The container becomes a child of the caller.
 //!
 //! ```text
-//! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► (pre-, post-resume) ─► runs
-//!                                        in its cgroups,     nothing has run:
-//!                                        network still empty  the last no
+//! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─► thawed, runs
+//!                                        in its cgroups,     gets locks      complete;     verified:
+//!                                        network still empty and memory      frozen        the last no
 //! ```
+//!
+//! CRIU gives the processes their ids, capabilities and filters only after `post-restore`. So they are frozen before CRIU lets go of
+//! them, and verified when it has. From then on the freezer keeps them still.
 //!
 //! The shim calls this, and the restored init becomes its child: the init is first a child of CRIU, and when CRIU ends it
 //! passes to the shim, which is the reaper of its orphans. (CRIU could make the init its own sibling. But then CRIU would
@@ -31,12 +34,13 @@ use crate::criu::join::Joining;
 use crate::criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
 use crate::criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
 use crate::criu::{Criu, QuickBreakpoints, QuickMoves, Session};
-use crate::dump::{LogLevel, refusal};
+use crate::dump::{LogLevel, PATIENCE, refusal};
 use crate::freezer::Freezer;
 use crate::inject::{InjectError, visit};
 use crate::locks::{self, HeldLock, LockError};
 use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::terminals;
+use crate::verify::{self, Expected, Reading, Verify, VerifyError};
 
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "restore.log";
@@ -59,6 +63,8 @@ pub struct RestoreSpec {
     pub log_level: LogLevel,
     /// What happens to TCP connections that were open.
     pub connections: Connections,
+    /// How much of the restored container is verified.
+    pub verify: Verify,
     /// What the container shares with the main container of its task, see [`Prepared::beside`].
     pub shares: Option<Shares>,
 }
@@ -117,9 +123,9 @@ pub struct RestorePhases {
     pub restore: Duration,
     /// The hook for `setup-namespaces`.
     pub network: Duration,
-    /// The hook for `post-restore`. The container was complete, and nothing of it ran.
+    /// The hooks for `post-restore` and `post-resume`. Nothing of the container ran.
     pub held: Duration,
-    /// From the end of that hook until the container ran.
+    /// From the end of the last hook until the container ran.
     pub resume: Duration,
 }
 
@@ -151,6 +157,9 @@ pub enum RestoreError {
     /// The container can't be brought into the namespaces that it shares.
     #[error("enter the namespaces of the task's main container")]
     Join(#[source] io::Error),
+    /// The restored container isn't what it must be.
+    #[error(transparent)]
+    Verify(VerifyError),
     /// CRIU failed, or a hook refused.
     #[error("restore from {images}")]
     Criu {
@@ -169,6 +178,7 @@ pub enum RestoreError {
 /// When CRIU can't be started.
 pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepared, RestoreError> {
     set_child_subreaper(true).map_err(|errno| RestoreError::Reaper(errno.into()))?;
+    verify::prepare();
     let mut inherit = Vec::new();
     let mut numbers = [None; 3];
     for (stream, number) in stdio.into_iter().zip(&mut numbers) {
@@ -220,8 +230,8 @@ impl Prepared {
 
     /// Restores the container. The call returns when the container runs.
     ///
-    /// `hook` is called at every event at which CRIU waits, and may take as long as it needs. Until `post-restore` it may
-    /// refuse, which ends the restore. Before `setup-namespaces` the init is put into the container's cgroups.
+    /// `hook` is called at every event at which CRIU waits, and may take as long as it needs. It may refuse,
+    /// which ends the restore. Nothing of the container runs before `post-resume` is answered. Before `setup-namespaces` the init is put into the container's cgroups.
     ///
     /// The restored init gets no signal when its parent dies, even if it had asked for one. [`die_with_parent`] asks for it
     /// again.
@@ -240,7 +250,11 @@ impl Prepared {
         let request = request(&self.spec, inherited, images.as_fd(), logs.as_fd());
         let log = self.spec.logs.join(LOG);
         let mut run = Run {
-            cgroups: &self.spec.cgroups,
+            spec: &self.spec,
+            reading: Some(Reading::begin(&self.spec.images)),
+            expected: None,
+            finding: None,
+            is_released: false,
             locks: &locks,
             criu: self.pid().cast_signed(),
             joins: self.main.zip(self.spec.shares),
@@ -261,14 +275,19 @@ impl Prepared {
                 let init = response.restore.map_or(-1, |restore| restore.pid);
                 Ok(Restored { init, phases })
             }
+            Err(_) if run.is_released => Ok(Restored { init: init.unwrap_or(-1), phases }),
             Err(cause) => {
+                run.kill_all();
                 kill_orphan(&cause, init);
                 if let (SessionError::Gone { .. }, Some(failure)) =
                     (&cause, run.joining.and_then(Joining::failure))
                 {
                     return Err(RestoreError::Join(failure));
                 }
-                Err(RestoreError::Criu { images: self.spec.images.clone(), cause })
+                Err(run.finding.map_or(
+                    RestoreError::Criu { images: self.spec.images.clone(), cause },
+                    RestoreError::Verify,
+                ))
             }
         }
     }
@@ -345,7 +364,13 @@ fn open(dir: &Path) -> Result<fs::File, RestoreError> {
 
 /// The state of one restore.
 struct Run<'a> {
-    cgroups: &'a [PathBuf],
+    spec: &'a RestoreSpec,
+    reading: Option<Reading>,
+    expected: Option<Expected>,
+    /// Why the verification has failed.
+    finding: Option<VerifyError>,
+    /// Whether the container has been thawed. It doesn't need CRIU any more then.
+    is_released: bool,
     /// The file locks that the container's processes held when they were dumped.
     locks: &'a [HeldLock],
     criu: i32,
@@ -378,6 +403,7 @@ impl Run<'_> {
             }
             Event::PostRestore => {
                 self.give_locks_back()?;
+                self.expect()?;
                 self.phases.restore += worked;
                 let gave_back = self.lap();
                 self.phases.restore += gave_back;
@@ -395,11 +421,65 @@ impl Run<'_> {
                 self.phases.restore += worked;
                 (self.hook)(notification)
             }
-            Event::PreResume | Event::PostResume => {
-                self.phases.resume += worked;
-                (self.hook)(notification)
+            Event::PreResume => {
+                self.phases.restore += worked;
+                (self.hook)(notification).and_then(|()| self.freeze()).inspect_err(|_| self.kill_with_criu())
+            }
+            Event::PostResume => {
+                self.phases.restore += worked;
+                let answer = self.verify().and_then(|()| (self.hook)(notification));
+                let held = self.lap();
+                self.phases.held += held;
+                answer.and_then(|()| self.release())
             }
         }
+    }
+
+    fn freezer(&self) -> Result<Freezer, Refused> {
+        let found =
+            self.spec.cgroups.iter().filter_map(|dir| Freezer::at(dir).ok()).min_by_key(Freezer::is_unified);
+        found.ok_or_else(|| Refused::because("the container's cgroups have no freezer"))
+    }
+
+    fn init(&self) -> Result<i32, Refused> {
+        self.init.ok_or_else(|| Refused::because("CRIU did not name the restored init"))
+    }
+
+    /// Finds out what the container must have.
+    fn expect(&mut self) -> Answer {
+        let (init, freezer) = (self.init()?, self.freezer()?);
+        let expected = self.reading.take().map(|reading| reading.end(init, &freezer, self.spec.verify));
+        self.expected = expected.transpose().map_err(|error| refusal(&error))?;
+        Ok(())
+    }
+
+    fn freeze(&self) -> Answer {
+        self.freezer()?.freeze(PATIENCE).map_err(|error| refusal(&error))
+    }
+
+    fn verify(&mut self) -> Answer {
+        let expected =
+            self.expected.as_ref().ok_or_else(|| Refused::because("CRIU has left out post-restore"))?;
+        expected
+            .verify(&self.spec.cgroups, &self.spec.images)
+            .map_err(|error| refusal(self.finding.insert(error)))
+    }
+
+    fn release(&mut self) -> Answer {
+        self.freezer()?.thaw().map_err(|error| refusal(&error))?;
+        self.is_released = true;
+        Ok(())
+    }
+
+    /// After `post-restore` CRIU doesn't kill the container when it is refused. If this fails, the container stays frozen.
+    fn kill_all(&self) {
+        let _frozen = self.freezer().map(|freezer| freezer.kill_all());
+    }
+
+    /// At `pre-resume` CRIU goes on whatever it is told, and would wait for ever for processes that were killed.
+    fn kill_with_criu(&self) {
+        self.kill_all();
+        let _ended = kill(Pid::from_raw(self.criu), Signal::SIGKILL);
     }
 
     /// Brings the init into the namespaces that it shares with another container.
@@ -417,15 +497,13 @@ impl Run<'_> {
         if self.locks.is_empty() {
             return Ok(());
         }
-        let freezer = self.cgroups.iter().find_map(|dir| Freezer::at(dir).ok());
-        let freezer = freezer.ok_or_else(|| Refused::because("the container's cgroups have no freezer"))?;
-        locks::give_back(self.locks, &freezer).map_err(|error| refusal(&error))
+        locks::give_back(self.locks, &self.freezer()?).map_err(|error| refusal(&error))
     }
 
     /// Puts the init into the container's cgroups. It has no children yet: they will be born there.
     fn enter_cgroups(&mut self) -> Answer {
-        let init = self.init.ok_or_else(|| Refused::because("CRIU did not name the restored init"))?;
-        let entered = self.cgroups.iter().try_for_each(|dir| {
+        let init = self.init()?;
+        let entered = self.spec.cgroups.iter().try_for_each(|dir| {
             let door = dir.join("cgroup.procs");
             fs::write(&door, init.to_string())
                 .map_err(|cause| refusal(&RestoreError::Open { path: door, cause }))

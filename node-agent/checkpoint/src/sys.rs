@@ -29,6 +29,8 @@ pub(crate) mod protect;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod ptrace;
 pub(crate) mod terminal;
+pub(crate) mod sched;
+pub(crate) mod socket;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod uffd;
 

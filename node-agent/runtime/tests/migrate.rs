@@ -40,6 +40,7 @@ impl Checkpoint {
 
     fn order(&self) -> RestoreOrder {
         RestoreOrder {
+            verify: container_checkpoint::verify::Verify::Everything,
             criu: Criu::find().expect("CRIU").program().to_owned(),
             images_dir: self.images(),
             log_dir: self.dir.path().to_owned(),

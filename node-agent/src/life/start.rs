@@ -11,6 +11,7 @@ use crate::machine::{Machine, searchable_dir};
 use crate::{failpoint, images};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::restore::Connections;
+use container_checkpoint::verify::Verify;
 use container_runtime::{Bundle, Container, RestoreOrder};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
@@ -111,13 +112,15 @@ pub(crate) async fn prepare(
 
     clear(life, id, Rest::Discard).await?;
     life.reach.guarded(id, task).await?;
+    let verify = verification(life, connections).await;
     // An init container has ended by now. Only its logs will come.
     for Plan { member, bundle: made, .. } in
         plans(life, id, task, Contents::Arriving).await?.into_iter().filter(|plan| !plan.is_init)
     {
         let (log_dir, log_level) = criu_logs(&life.machine, &member)?;
         let images_dir = dump_dir(&life.machine, &member);
-        let order = RestoreOrder { criu: criu.program().into(), images_dir, log_dir, log_level, connections };
+        let order =
+            RestoreOrder { criu: criu.program().into(), images_dir, log_dir, log_level, connections, verify };
         let container = life
             .make(id, move |machine| {
                 searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
@@ -128,4 +131,15 @@ pub(crate) async fn prepare(
         ensure!(container.instance() == &runtime_id(&member), "the shim names another instance");
     }
     failpoint::reach(&life.machine.config.name, "target-prepared").await
+}
+
+/// A restored checkpoint isn't compared: it is meant to differ, in its name, its address and its connections.
+async fn verification(life: &Life, connections: Connections) -> Verify {
+    match connections {
+        Connections::Close => Verify::Security,
+        Connections::Keep => {
+            let carrying = failpoint::reach(&life.machine.config.name, "target-carrying").await;
+            carrying.map_or(Verify::WithoutCarrying, |()| life.machine.config.migration.verify)
+        }
+    }
 }

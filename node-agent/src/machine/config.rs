@@ -1,6 +1,7 @@
 //! The agent's configuration file (TOML). A key that the agent doesn't know is an error.
 
 use anyhow::{Context, Result, ensure};
+use container_checkpoint::verify::Verify;
 use dray_model::spec::Labels;
 use dray_model::{CpuMillis, MemoryBytes, NodeName};
 use serde::Deserialize;
@@ -67,7 +68,7 @@ pub(crate) struct Config {
     /// Whether what tasks send each other between nodes is encrypted. All nodes of a cluster need the same.
     #[serde(default)]
     pub(crate) encryption: Encryption,
-    /// Limits for moving tasks away from this node.
+    /// How tasks move away from this node, and to it.
     #[serde(default)]
     pub(crate) migration: Migration,
     /// Whether tasks of this node may connect to what runs on the cluster's nodes beside Dray, such as a database.
@@ -108,7 +109,7 @@ pub(crate) struct Capacity {
     pub(crate) disk: Option<MemoryBytes>,
 }
 
-/// Limits for moving tasks away from this node.
+/// How tasks move away from this node, and to it.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Migration {
@@ -116,6 +117,9 @@ pub(crate) struct Migration {
     pub(crate) bandwidth: Option<MemoryBytes>,
     /// The most connections that one migration may open. If this isn't set, it follows from the number of processors.
     pub(crate) connections: Option<u32>,
+    /// How much of a task that moves to this node is verified.
+    #[serde(default)]
+    pub(crate) verify: Verify,
 }
 
 /// The VXLAN tunnel between the nodes. All nodes of a cluster need the same values.

@@ -134,6 +134,6 @@ async fn take_over(
     failpoint::reach(&target.machine.config.name, "target-received").await?;
     ready.restore(received, &mut clock).await?;
     failpoint::reach(&target.machine.config.name, "target-restored").await?;
-    ready.ensure_held().await?;
+    clock.split("verify", ready.ensure_held().await?);
     Ok(clock.steps)
 }

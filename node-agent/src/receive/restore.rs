@@ -220,8 +220,8 @@ impl Ready {
     }
 
     /// An error if CRIU doesn't keep the task still any more. This is the last check before the migration can commit,
-    /// so the shim is asked: its word may not have arrived here yet.
-    pub(crate) async fn ensure_held(&mut self) -> Result<()> {
+    /// so the shim is asked: its word may not have arrived here yet. Returns how many microseconds the verification took.
+    pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
         for Companion { member, container, .. } in &self.companions {
             let container = container.clone();
             let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
@@ -234,7 +234,7 @@ impl Ready {
         let container = self.container.clone();
         let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
         if state.held == Some(Hook::PostRestore) {
-            return Ok(());
+            return Ok(state.verified_us);
         }
         Err(reason(&mut self.events)
             .await

@@ -111,11 +111,13 @@ fn outside(source: &Source, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
 }
 
 fn dump_steps(dumped: &Dumped) -> Vec<Step> {
-    let Phases { freeze, dump, .. } = dumped.phases;
-    let freeze_us = u64::try_from(freeze.as_micros()).unwrap_or(u64::MAX);
+    let Phases { freeze, dump, snapshot, .. } = dumped.phases;
+    let after =
+        |took: Duration| dumped.frozen_us.saturating_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     vec![
         step("freeze", dumped.frozen_us, freeze),
-        step("dump", dumped.frozen_us.saturating_add(freeze_us), dump),
+        step("snapshot", after(freeze), snapshot),
+        step("dump", after(freeze + snapshot), dump.saturating_sub(snapshot)),
     ]
 }
 

@@ -39,6 +39,8 @@ pub enum Point {
     CheckpointRestored,
     /// Either side: about to remove what it has.
     Removing,
+    /// Target: it prepares. If this fails, it will carry nothing of what CRIU loses.
+    TargetCarrying,
     /// Target: before it reports Prepared.
     TargetPrepared,
     /// Target: a tree of files begins to arrive; on the thread that is to make it.
@@ -87,6 +89,7 @@ impl Point {
             Point::CheckpointWritten => "checkpoint-written",
             Point::CheckpointRestored => "checkpoint-restored",
             Point::Removing => "removing",
+            Point::TargetCarrying => "target-carrying",
             Point::TargetPrepared => "target-prepared",
             Point::TargetUnpacking => "target-unpacking",
             Point::TargetReceivingPages => "target-receiving-pages",

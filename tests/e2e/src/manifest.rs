@@ -63,6 +63,23 @@ spec:
     )
 }
 
+/// One task with a Python program that runs as root.
+#[must_use]
+pub fn python(name: &str, program: &str) -> String {
+    let container = serde_json::json!({
+        "name": "main", "image": "python:3.11", "user": "0", "command": ["/usr/bin/python3", "-u", "-c"], "args": [program],
+    });
+    format!(
+        "apiVersion: dray/v1
+kind: Workload
+metadata: {{ name: {name} }}
+spec:
+  kind: service
+  template: {{ stopGrace: 0s, containers: [{container}] }}
+"
+    )
+}
+
 /// `dray-load` with these arguments and so much memory at most; `migration` is the policy, as in a manifest.
 #[must_use]
 pub fn load(name: &str, replicas: u32, arguments: &[&str], memory_mib: u64, migration: &str) -> String {

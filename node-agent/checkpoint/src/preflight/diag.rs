@@ -25,10 +25,11 @@ const UNIX_MESSAGE: usize = 16;
 const UNIX_NAME: u16 = 0;
 const UNIX_PEER: u16 = 2;
 const UNIX_WAITING: u16 = 3;
+const UNIX_QUEUES: u16 = 4;
 const UNIX_SHUTDOWN: u16 = 6;
 /// The state of a socket that neither sends nor receives, because its other end has been closed.
 const SHUT_BOTH: u8 = 3;
-const SHOW_NAME_PEER_AND_WAITING: u32 = 1 | 4 | 8;
+const SHOW_NAME_PEER_AND_QUEUES: u32 = 1 | 4 | 8 | 16;
 /// The length of `struct inet_diag_msg` (linux/inet_diag.h).
 const INET_MESSAGE: usize = 72;
 /// The offset of the number of bytes, or of connections, that wait in the socket.
@@ -43,13 +44,15 @@ const ANSWER: usize = 32 << 10;
 
 /// A Unix socket.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct UnixSocket {
+pub(crate) struct UnixSocket {
     /// The inode of the socket at the other end. It is 0 while that end waits to be accepted.
-    pub(super) peer: Option<u64>,
+    pub(crate) peer: Option<u64>,
     /// The socket's address: a path, or a name that begins with `@`.
-    pub(super) name: Option<String>,
+    pub(crate) name: Option<String>,
     /// The inodes of the sockets that wait to be accepted, if this socket listens.
     pub(super) waiting: Vec<u64>,
+    /// How many sockets may wait, if this socket listens.
+    pub(crate) backlog: u32,
 }
 
 /// Connections that CRIU can't carry, because no process has them yet. They last for a moment only, unless the program
@@ -126,13 +129,13 @@ pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> 
 }
 
 /// The Unix sockets of a process's network namespace, by their inodes.
-pub(super) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
+pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
     let answers = ask(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
     Ok(answers.concat().iter().filter_map(|message| unix_socket(message)).collect())
 }
 
 fn unix_request() -> Vec<u8> {
-    let words = [u32::MAX, 0, SHOW_NAME_PEER_AND_WAITING, u32::MAX, u32::MAX];
+    let words = [u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
     let words = words.iter().flat_map(|word| word.to_ne_bytes());
     family_byte(libc::AF_UNIX).into_iter().chain([0, 0, 0]).chain(words).collect()
 }
@@ -226,6 +229,7 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
             UNIX_WAITING => {
                 socket.waiting = (0..body.len()).step_by(4).map(|at| number(body, at).into()).collect();
             }
+            UNIX_QUEUES => socket.backlog = number(body, 4),
             UNIX_SHUTDOWN => closed = body.first() == Some(&SHUT_BOTH),
             _other => {}
         }

@@ -1,30 +1,92 @@
-//! Loads and runs BPF programs that walk the kernel's own lists (Documentation/bpf/bpf_iterators.rst).
+//! Loads BPF programs: those that walk the kernel's own lists (Documentation/bpf/bpf_iterators.rst), and those that answer
+//! getsockopt(2) in a cgroup.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+const MAP_CREATE: libc::c_int = 0;
+const MAP_UPDATE: libc::c_int = 2;
 const PROGRAM_LOAD: libc::c_int = 5;
+const PROGRAM_ATTACH: libc::c_int = 8;
+const TYPES_LOAD: libc::c_int = 18;
 const LINK_CREATE: libc::c_int = 28;
 const ITERATOR_CREATE: libc::c_int = 33;
 
+const TYPE_SOCKET_OPTIONS: u64 = 25;
 const TYPE_TRACING: u64 = 26;
+const ATTACH_GETSOCKOPT: u64 = 21;
 const ATTACH_ITERATOR: u64 = 28;
 
 /// The licence of the program. Some helper functions are only for programs with such a licence.
 const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 
+/// The codes of instructions (Documentation/bpf/standardization/instruction-set.rst). Loads and stores are of eight bytes.
+pub(crate) mod code {
+    pub(crate) const MOVE: u8 = 0xbf;
+    pub(crate) const SET: u8 = 0xb7;
+    /// Sets a register to a map. A word of zeros must follow.
+    pub(crate) const MAP: u8 = 0x18;
+    pub(crate) const ADD: u8 = 0x07;
+    pub(crate) const LOAD: u8 = 0x79;
+    pub(crate) const LOAD_INT: u8 = 0x61;
+    pub(crate) const STORE: u8 = 0x7b;
+    pub(crate) const STORE_INT: u8 = 0x63;
+    pub(crate) const IF_EQUAL: u8 = 0x15;
+    pub(crate) const IF_UNEQUAL: u8 = 0x55;
+    /// Compares two registers. The other conditions compare a register with a number.
+    pub(crate) const IF_ABOVE: u8 = 0x2d;
+    pub(crate) const CALL: u8 = 0x85;
+    pub(crate) const EXIT: u8 = 0x95;
+}
+
+/// `struct bpf_insn` on a little-endian machine.
+pub(crate) fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
+    let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
+    u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
+}
+
 /// Loads a program for the iterator whose type has this id. Each word is an instruction.
 pub(crate) fn load(instructions: &[u64], iterator: u32) -> io::Result<OwnedFd> {
-    let pointer = |address: usize| address as u64;
+    load_for(instructions, (TYPE_TRACING, ATTACH_ITERATOR), iterator)
+}
+
+/// Has a program look at each getsockopt(2) of the sockets of a cgroup, for as long as the cgroup exists.
+pub(crate) fn answer_getsockopt(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
+    const BESIDE_OTHERS: u64 = 2;
+    let program = load_for(instructions, (TYPE_SOCKET_OPTIONS, ATTACH_GETSOCKOPT), 0)?;
+    ask(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, ATTACH_GETSOCKOPT | BESIDE_OTHERS << 32])
+        .map(drop)
+}
+
+/// Makes a map that keeps three numbers with a socket, for as long as the socket exists.
+pub(crate) fn socket_storage() -> io::Result<OwnedFd> {
+    const SOCKET_STORAGE: u64 = 24;
+    const NO_PREALLOCATION: u64 = 1;
+    // Such a map needs its types (Documentation/bpf/btf.rst): a header, type 1 `int`, type 2 `int[3]`, and the names.
+    let words =
+        [&[0x1_eb9f_u32, 24, 0, 40, 40, 5][..], &[1, 1 << 24, 4, 32], &[0, 3 << 24, 0, 1, 1, 3]].concat();
+    let described: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).chain(*b"\0int\0").collect();
+    let types = call(TYPES_LOAD, &[pointer(&described), 0, described.len() as u64])?;
+    // union bpf_attr: kind and size of a key, size of a value, flags, ..., the types and that of a key, that of a value.
+    call(MAP_CREATE, &[SOCKET_STORAGE | 4 << 32, 12, NO_PREALLOCATION, 0, 0, 0, number(&types) | 1 << 32, 2])
+}
+
+/// Stores a socket's numbers in a map of [`socket_storage`].
+pub(crate) fn store(map: BorrowedFd<'_>, socket: BorrowedFd<'_>, value: &[u32; 3]) -> io::Result<()> {
+    let key = [socket.as_raw_fd()];
+    ask(MAP_UPDATE, &[number(&map), pointer(&key), pointer(value), 0]).map(drop)
+}
+
+fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io::Result<OwnedFd> {
     // union bpf_attr, by words of eight bytes: type and count, instructions, licence, ..., expected attachment (upper
     // half), ..., id (upper half).
     let mut attributes = [0_u64; 16];
-    attributes[0] = TYPE_TRACING | (instructions.len() as u64) << 32;
-    attributes[1] = pointer(instructions.as_ptr().expose_provenance());
-    attributes[2] = pointer(LICENSE.as_ptr().expose_provenance());
-    attributes[8] = ATTACH_ITERATOR << 32;
-    attributes[13] = u64::from(iterator) << 32;
+    attributes[0] = kind | (instructions.len() as u64) << 32;
+    attributes[1] = pointer(instructions);
+    attributes[2] = pointer(LICENSE.to_bytes_with_nul());
+    attributes[8] = attachment << 32;
+    attributes[13] = u64::from(id) << 32;
     call(PROGRAM_LOAD, &attributes)
 }
 
@@ -32,20 +94,29 @@ pub(crate) fn load(instructions: &[u64], iterator: u32) -> io::Result<OwnedFd> {
 pub(crate) fn iterate(program: BorrowedFd<'_>, tid: i32) -> io::Result<File> {
     // union bpf_iter_link_info: the thread.
     let info = [u64::from(tid.cast_unsigned()), 0];
-    let program = u64::from(program.as_raw_fd().cast_unsigned());
-    let address = info.as_ptr().expose_provenance() as u64;
-    let link = call(LINK_CREATE, &[program, ATTACH_ITERATOR, address, size_of_val(&info) as u64])?;
-    let iterator = call(ITERATOR_CREATE, &[u64::from(link.as_raw_fd().cast_unsigned())])?;
-    Ok(File::from(iterator))
+    let link =
+        call(LINK_CREATE, &[number(&program), ATTACH_ITERATOR, pointer(&info), size_of_val(&info) as u64])?;
+    call(ITERATOR_CREATE, &[number(&link)]).map(File::from)
 }
 
+fn number(fd: &impl AsRawFd) -> u64 {
+    fd.as_raw_fd().cast_unsigned().into()
+}
+
+fn pointer<T>(to: &[T]) -> u64 {
+    to.as_ptr().expose_provenance() as u64
+}
+
+/// Gives a command that makes a descriptor.
 fn call(command: libc::c_int, attributes: &[u64]) -> io::Result<OwnedFd> {
-    // SAFETY: `attributes` is as long as stated; what it points to is read by the call only, and outlives it.
-    let fd = unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
-    let fd = i32::try_from(fd).map_err(io::Error::other)?;
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let fd = ask(command, attributes)?;
     // SAFETY: just made, and nobody else's.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+fn ask(command: libc::c_int, attributes: &[u64]) -> io::Result<i32> {
+    // SAFETY: `attributes` is as long as stated; what it points to is read by the call only, and outlives it.
+    let answer =
+        unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
+    i32::try_from(nix::errno::Errno::result(answer)?).map_err(io::Error::other)
 }

@@ -8,8 +8,11 @@ const NAMES: [&str; 32] = [
 
 /// The content of the line `VmFlags`. Nothing if a flag is set whose name isn't known.
 pub(super) fn names(flags: u64) -> Option<String> {
-    let set = (0..64_usize).filter(|bit| flags >> bit & 1 == 1);
-    set.map(|bit| NAMES.get(bit).filter(|name| !name.is_empty()).map(|name| format!("{name} "))).collect()
+    let mut names = String::with_capacity(3 * flags.count_ones() as usize);
+    for bit in (0..64_usize).filter(|bit| flags >> bit & 1 == 1) {
+        names.extend([NAMES.get(bit).filter(|name| !name.is_empty())?, " "]);
+    }
+    Some(names)
 }
 
 #[cfg(test)]

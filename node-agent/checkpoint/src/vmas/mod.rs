@@ -49,7 +49,7 @@ fn compose(pid: i32, walker: &Walker) -> io::Result<String> {
             let mapping = mappings.next().filter(|mapping| line.starts_with(&mapping.addresses()));
             mapping.and_then(|mapping| flags::names(mapping.flags)).ok_or_else(unlike)?
         };
-        text.push_str(&format!("{line}\nVmFlags: {names}\n"));
+        text.extend([line, "\nVmFlags: ", &names, "\n"]);
     }
     if mappings.next().is_some() { Err(unlike()) } else { Ok(text) }
 }

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 use std::os::fd::{AsFd, OwnedFd};
 
 use super::btf::Types;
-use crate::sys::bpf;
+use crate::sys::bpf::{self, step};
 
 /// The file in which the kernel describes its own types.
 const TYPES: &str = "/sys/kernel/btf/vmlinux";
@@ -80,14 +80,7 @@ fn mapping(record: &[u8; RECORD]) -> Mapping {
 /// `if (vma) seq_write(meta->seq, {vma->vm_start, vma->vm_end, vma->vm_flags})`: the context has three pointers, to
 /// `meta`, the task and the mapping; `seq` is the first of `meta`.
 fn program(start: i16, end: i16, flags: i16) -> [u64; 17] {
-    const MOVE: u8 = 0xbf;
-    const SET: u8 = 0xb7;
-    const ADD: u8 = 0x07;
-    const LOAD: u8 = 0x79;
-    const STORE: u8 = 0x7b;
-    const IF_EQUAL: u8 = 0x15;
-    const CALL: u8 = 0x85;
-    const EXIT: u8 = 0x95;
+    use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MOVE, SET, STORE};
     const STACK: u8 = 10;
     [
         step(MOVE, 6, 1, 0, 0),
@@ -108,10 +101,4 @@ fn program(start: i16, end: i16, flags: i16) -> [u64; 17] {
         step(SET, 0, 0, 0, 0),
         step(EXIT, 0, 0, 0, 0),
     ]
-}
-
-/// `struct bpf_insn` on a little-endian machine.
-fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
-    let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
-    u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
 }

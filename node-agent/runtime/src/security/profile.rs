@@ -14,6 +14,9 @@
 //! fall back to older ones. `clone3` is among them on purpose. Its flags are behind a pointer that a filter can't follow;
 //! those of `clone`, to which C libraries fall back, are checked.
 //!
+//! So are the calls whose effect a move would lose without anybody seeing it: Landlock, `mseal`, protection keys, and
+//! [`UNREADABLE_SETTINGS`]. A program that asks for such a sandbox must know that it has none.
+//!
 //! `ptrace` and `process_vm_*` are allowed: within a container's own user namespace they reach only the container's own
 //! processes.
 
@@ -41,14 +44,14 @@ const COMMON: &str = "
     waitid process_madvise process_mrelease process_vm_readv process_vm_writev
     capget capset getegid geteuid getgid getgroups getpgid getpid getppid getresgid getresuid getsid gettid getuid
     setfsgid setfsuid setgid setgroups setpgid setregid setresgid setresuid setreuid setsid setuid
-    getcpu getpriority getrlimit getrusage ioprio_get ioprio_set prctl prlimit64 sched_getaffinity sched_getattr
+    getcpu getpriority getrlimit getrusage ioprio_get ioprio_set prlimit64 sched_getaffinity sched_getattr
     sched_get_priority_max sched_get_priority_min sched_getparam sched_getscheduler sched_rr_get_interval
     sched_setaffinity sched_setattr sched_setparam sched_setscheduler sched_yield setpriority setrlimit sysinfo times
     uname
     futex futex_requeue futex_wait futex_waitv futex_wake get_robust_list membarrier restart_syscall rseq
     set_robust_list set_tid_address
-    brk get_mempolicy madvise mbind memfd_secret mincore mlock mlock2 mlockall mmap mprotect mremap mseal msync munlock
-    munlockall munmap pkey_alloc pkey_free pkey_mprotect remap_file_pages set_mempolicy set_mempolicy_home_node
+    brk get_mempolicy madvise mbind memfd_secret mincore mlock mlock2 mlockall mmap mprotect mremap msync munlock
+    munlockall munmap remap_file_pages set_mempolicy set_mempolicy_home_node
     map_shadow_stack
     adjtimex clock_adjtime clock_getres clock_gettime clock_nanosleep getitimer gettimeofday nanosleep setitimer
     timer_create timer_delete timer_getoverrun timer_gettime timer_settime
@@ -56,7 +59,7 @@ const COMMON: &str = "
     rt_tgsigqueueinfo sigaltstack
     mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink msgctl msgget msgrcv msgsnd semctl semget
     semop semtimedop shmat shmctl shmdt shmget
-    getrandom landlock_add_rule landlock_create_ruleset landlock_restrict_self seccomp
+    getrandom seccomp
 ";
 
 /// Calls that newer architectures don't have any more.
@@ -103,6 +106,9 @@ const NAMESPACE_FLAGS: [u32; 7] =
 /// write to files of the page cache (CVE-2026-31431).
 const FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
 
+/// What `prctl` doesn't offer: `PR_SET_TSC`, `PR_SET_SYSCALL_USER_DISPATCH` and `PR_SET_MDWE`.
+const UNREADABLE_SETTINGS: [u32; 3] = [26, 59, 65];
+
 /// The default profile.
 #[must_use]
 pub fn default_seccomp() -> LinuxSeccomp {
@@ -111,6 +117,7 @@ pub fn default_seccomp() -> LinuxSeccomp {
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
+        allow(vec!["prctl".into()], none_of(&UNREADABLE_SETTINGS)),
     ];
     syscalls.extend(only_values("socket", &FAMILIES));
     syscalls.extend(only_values("socketpair", &FAMILIES));
@@ -125,11 +132,15 @@ pub fn default_seccomp() -> LinuxSeccomp {
 
 /// Allows a call with one of these values as its first argument, and forbids it with any other.
 fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
-    let differs = |value: &u32| arg(LinuxSeccompOperator::ScmpCmpNe, *value, None);
     let equals =
         |value: &u32| allow(vec![call.into()], vec![arg(LinuxSeccompOperator::ScmpCmpEq, *value, None)]);
-    let other = forbid(vec![call.into()], values.iter().map(differs).collect());
+    let other = forbid(vec![call.into()], none_of(values));
     values.iter().map(equals).chain([other]).collect()
+}
+
+/// The condition that the first argument has none of these values.
+fn none_of(values: &[u32]) -> Vec<LinuxSeccompArg> {
+    values.iter().map(|value| arg(LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
 }
 
 /// Allows a call without any of these flags in its first argument, and forbids it with one.

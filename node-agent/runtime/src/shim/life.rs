@@ -125,7 +125,7 @@ impl Shim {
             return Ok(());
         }
         self.set_link(true);
-        if !self.state.paused {
+        if !self.state.paused && self.state.phase != Phase::Restoring {
             self.bundle.cgroup.thaw()?;
         }
         self.state.fenced = false;

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use container_checkpoint::dump::LogLevel;
 use container_checkpoint::restore::Connections;
+use container_checkpoint::verify::Verify;
 use serde::{Deserialize, Serialize};
 
 use super::state::{Exit, Hook, State};
@@ -87,6 +88,8 @@ pub struct RestoreOrder {
     pub log_level: LogLevel,
     /// What becomes of the container's open connections.
     pub connections: Connections,
+    /// How much of the restored container is verified.
+    pub verify: Verify,
 }
 
 /// What the shim answers.

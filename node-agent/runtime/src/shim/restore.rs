@@ -10,6 +10,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use container_checkpoint::criu::{Answer, Event as CriuEvent, Notification, Refused};
 use container_checkpoint::restore::{Prepared, RestoreError, die_with_parent, prepare};
@@ -112,8 +113,10 @@ impl Shim {
         let mounted = rootfs::prepare_late(&self.bundle)
             .map_err(|error| chain(&error))
             .and_then(|late| attach_late(&late, &root).map_err(|error| chain(&error)));
+        let mut complete_at = Instant::now();
         let restored = mounted.and_then(|()| {
-            criu.run(&mut |notification| self.on_hook(notification)).map_err(|error| chain(&error))
+            criu.run(&mut |notification| self.on_hook(notification, &mut complete_at))
+                .map_err(|error| chain(&error))
         });
         self.restoring = None;
         match restored {
@@ -123,7 +126,7 @@ impl Shim {
     }
 
     /// A point of CRIU's work. Most pass.
-    fn on_hook(&mut self, notification: Notification) -> Answer {
+    fn on_hook(&mut self, notification: Notification, complete_at: &mut Instant) -> Answer {
         let hook = match &notification.event {
             // The agent connects the network of the main container only.
             CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
@@ -131,7 +134,15 @@ impl Shim {
                 return Ok(());
             }
             CriuEvent::SetupNamespaces => Hook::SetupNamespaces,
-            CriuEvent::PostRestore => Hook::PostRestore,
+            CriuEvent::PostRestore => return self.begin_filling(),
+            CriuEvent::PreResume => {
+                *complete_at = Instant::now();
+                return Ok(());
+            }
+            CriuEvent::PostResume => {
+                self.state.verified_us = u64::try_from(complete_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                Hook::PostRestore
+            }
             CriuEvent::OrphanPtsMaster => {
                 if let Some(output) = self.output.as_mut().filter(|_| self.bundle.has_terminal()) {
                     output.terminal = output.terminal.take().or(notification.fd);
@@ -143,15 +154,10 @@ impl Shim {
             | CriuEvent::PostDump
             | CriuEvent::PreRestore
             | CriuEvent::PostSetupNamespaces
-            | CriuEvent::PreResume
-            | CriuEvent::PostResume
             | CriuEvent::Other(_) => return Ok(()),
         };
         if let Some(init) = notification.pid.and_then(ProcessId::of) {
             self.state.init = Some(init);
-        }
-        if hook == Hook::PostRestore {
-            self.begin_filling()?;
         }
         self.hold_hook(hook)
     }
@@ -255,6 +261,7 @@ fn start_criu(
         cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
         log_level: order.log_level,
         connections: order.connections,
+        verify: order.verify,
     };
     prepare(
         &criu,

@@ -86,7 +86,8 @@ pub enum Hook {
     /// Init exists in its namespaces and cgroup, and no other process does. The agent now connects its network
     /// namespace.
     SetupNamespaces,
-    /// All processes are restored, and none has run. It is the last moment to refuse.
+    /// All processes are restored, verified and frozen, and none has run. It is the last moment to refuse. CRIU calls this
+    /// point `post-resume`.
     PostRestore,
 }
 
@@ -130,6 +131,9 @@ pub struct State {
     pub held: Option<Hook>,
     /// Whether a restored container still lacks some of its memory. It may run, but not be moved again.
     pub filling: bool,
+    /// How long it took to freeze and verify a restored container, in microseconds.
+    #[serde(default)]
+    pub verified_us: u64,
     /// When the shim began to make the container, in milliseconds since 1970.
     pub created_at_ms: Option<u64>,
     /// When the container's program began to run on this node, in milliseconds since 1970.
@@ -153,6 +157,7 @@ impl State {
             paused: false,
             held: None,
             filling: false,
+            verified_us: 0,
             created_at_ms: None,
             started_at_ms: None,
             exit: None,

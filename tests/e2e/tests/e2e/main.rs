@@ -29,6 +29,7 @@ mod soak;
 mod unwinding;
 mod updates;
 mod verbs;
+mod verified;
 mod volumes;
 
 use dray_e2e::cluster::Size;

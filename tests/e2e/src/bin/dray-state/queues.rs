@@ -124,6 +124,10 @@ impl Object for Watch {
         let mut event = [0; 32];
         let length = self.fd.read(&mut event).context("no event")?;
         let number = i32::from_ne_bytes([event[0], event[1], event[2], event[3]]);
+        // A move came between the event and its reading, and has said so with `IN_Q_OVERFLOW`.
+        if number == -1 {
+            return Ok(());
+        }
         ensure!(length == event.len() && number == self.number, "{length} bytes, watch {number}");
         let name = String::from_utf8_lossy(&event[16..]);
         let name = name.trim_end_matches('\0');

@@ -1,0 +1,88 @@
+//! What each descriptor of a process leads to, and what the kernel says of it (proc_pid_fdinfo(5)).
+
+use std::io;
+
+use super::objects::{Holder, Object};
+use crate::locks::Entry;
+use crate::verify::Row;
+use crate::verify::container::{ProcDir, Process};
+use crate::verify::snapshot::{OBJECT, Snapshot, Subject};
+
+/// The flags of open(2) that still mean something when a file is open.
+const LASTING_FLAGS: i32 = libc::O_ACCMODE
+    | libc::O_APPEND
+    | libc::O_ASYNC
+    | libc::O_CLOEXEC
+    | libc::O_DIRECT
+    | libc::O_NOATIME
+    | libc::O_NONBLOCK
+    | libc::O_PATH
+    | libc::O_SYNC;
+
+/// The events that epoll adds to each watch. A one-shot watch loses them when it fires, and CRIU adds them again.
+const ALWAYS_WATCHED: u32 = (libc::EPOLLERR | libc::EPOLLHUP).cast_unsigned();
+
+/// Notes the descriptors `fds`. Returns those whose objects have more to tell.
+pub(super) fn note(
+    process: Process,
+    dir: &ProcDir,
+    fds: &[i32],
+    into: &mut Snapshot,
+) -> io::Result<Vec<Object>> {
+    into.note(Row::Descriptors, Subject::Process(process.id), "the number of descriptors", fds.len());
+    let (links, infos) = (dir.below("fd")?, dir.below("fdinfo")?);
+    let mut objects = Vec::new();
+    for &fd in fds {
+        let (holder, name) = (Holder { process: process.id, fd }, fd.to_string());
+        let link = links.link(&name)?;
+        let numbered = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
+        into.note(Row::Descriptors, holder.subject(), OBJECT, numbered.unwrap_or(&link));
+        if note_info(holder.subject(), &infos.read(&name)?, into) & libc::O_PATH == 0 {
+            objects.extend(Object::of(holder, &link, links.stat(&name)?));
+        }
+    }
+    Ok(objects)
+}
+
+/// Returns the descriptor's flags.
+fn note_info(subject: Subject, info: &str, into: &mut Snapshot) -> i32 {
+    let mut flags = 0;
+    for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
+        let value = value.trim();
+        match name {
+            "pos" => into.note(Row::Descriptors, subject, "the position", value),
+            "flags" => {
+                flags = i32::from_str_radix(value, 8).unwrap_or(0) & LASTING_FLAGS;
+                into.note(Row::Descriptors, subject, "the set of flags", format_args!("0{flags:o}"));
+            }
+            "lock" => {
+                Entry::parse(value).iter().for_each(|held| into.note(Row::Locks, subject, held.lock, "held"))
+            }
+            "eventfd-count" | "sigmask" => into.note(Row::Events, subject, name, value),
+            // Older kernels don't tell this, so "no" is left out.
+            "eventfd-semaphore" if value != "0" => into.note(Row::Events, subject, name, value),
+            "tfd" => note_epoll(subject, value, into),
+            "inotify wd" => note_inotify(subject, value, into),
+            "clockid" | "it_interval" => into.note(Row::Timers, subject, name, value),
+            "tty-index" => into.note(Row::Terminals, subject, name, value),
+            _ => {}
+        }
+    }
+    flags
+}
+
+/// Parses `9 events: 19 data: 74253d25 pos:0 ino:61af sdev:7`. The first number may be of a descriptor that is closed.
+fn note_epoll(subject: Subject, watch: &str, into: &mut Snapshot) {
+    let mut values = watch.split_ascii_whitespace().skip(2).step_by(2);
+    let events = values.next().and_then(|events| u32::from_str_radix(events, 16).ok()).unwrap_or(0);
+    let data = values.next().unwrap_or_default();
+    into.note(Row::Events, subject, format_args!("the watch with data {data}"), events & !ALWAYS_WATCHED);
+}
+
+/// Parses `3 ino:9e7e sdev:800013 mask:800afce ignored_mask:0`.
+fn note_inotify(subject: Subject, watch: &str, into: &mut Snapshot) {
+    let mut fields = watch.split(' ');
+    let number = fields.next().unwrap_or_default();
+    let mask = fields.find(|field| field.starts_with("mask:")).unwrap_or_default();
+    into.note(Row::Events, subject, format_args!("watch {number}"), mask);
+}

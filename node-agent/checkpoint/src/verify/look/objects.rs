@@ -1,0 +1,147 @@
+//! What only a duplicate of a descriptor tells: of pipes, sockets, terminals, deleted files and inotify.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::{fmt, io};
+
+use nix::fcntl::{FcntlArg, fcntl};
+use rustix::fs::{FileType, Stat, fcntl_get_seals, major, minor};
+use rustix::io::ioctl_fionread;
+use rustix::termios::{tcgetattr, tcgetwinsize};
+
+use super::sockets;
+use crate::manifest::StdioPipes;
+use crate::preflight::diag::{UnixSocket, unix_sockets};
+use crate::verify::Row;
+use crate::verify::container::Container;
+use crate::verify::multicast::{self, Group};
+use crate::verify::snapshot::{Snapshot, Subject, words};
+
+pub(super) const UNREAD_BYTES: &str = "the number of unread bytes";
+
+/// The major number of the slaves of pseudoterminals, and both numbers of `/dev/ptmx`.
+const PTY_SLAVES: u32 = 136;
+const PTY_MASTER: (u32, u32) = (5, 2);
+
+/// A descriptor of a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Holder {
+    pub(super) process: u32,
+    pub(super) fd: i32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Pipe,
+    Socket,
+    Terminal,
+    Deleted,
+    Inotify,
+}
+
+/// What a descriptor leads to.
+pub(super) struct Object {
+    pub(super) holder: Holder,
+    pub(super) stat: Stat,
+    kind: Kind,
+}
+
+/// What is the same for all objects of a container.
+pub(super) struct Surroundings<'a> {
+    pub(super) container: &'a Container,
+    /// The first descriptor of each socket, by the socket's inode.
+    pub(super) sockets: BTreeMap<u64, Holder>,
+    pub(super) unix: BTreeMap<u64, UnixSocket>,
+    pub(super) groups: Vec<Group>,
+    stdio: StdioPipes,
+}
+
+impl Holder {
+    pub(super) fn subject(self) -> Subject {
+        Subject::Descriptor(self.process, self.fd)
+    }
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of process {}", self.fd, self.process)
+    }
+}
+
+impl Object {
+    /// Nothing for a plain file, and for others of which `fdinfo` tells everything.
+    pub(super) fn of(holder: Holder, link: &str, stat: Stat) -> Option<Self> {
+        let device = (major(stat.st_rdev), minor(stat.st_rdev));
+        let kind = match FileType::from_raw_mode(stat.st_mode) {
+            _ if link == "anon_inode:inotify" => Kind::Inotify,
+            FileType::Fifo => Kind::Pipe,
+            FileType::Socket => Kind::Socket,
+            FileType::CharacterDevice if device.0 == PTY_SLAVES || device == PTY_MASTER => Kind::Terminal,
+            FileType::RegularFile if stat.st_nlink == 0 => Kind::Deleted,
+            _ => return None,
+        };
+        Some(Self { holder, stat, kind })
+    }
+
+    /// Device and inode, if they tell this object from others.
+    pub(super) fn identity(&self) -> Option<(u64, u64)> {
+        (!matches!(self.kind, Kind::Terminal | Kind::Inotify)).then_some((self.stat.st_dev, self.stat.st_ino))
+    }
+}
+
+impl<'a> Surroundings<'a> {
+    pub(super) fn find(container: &'a Container, objects: &[Object], stdio: StdioPipes) -> io::Result<Self> {
+        let sockets = objects.iter().filter(|object| object.kind == Kind::Socket);
+        let sockets = sockets.map(|socket| (socket.stat.st_ino, socket.holder)).collect();
+        let (unix, groups) = (unix_sockets(container.init)?, multicast::groups(container.init)?);
+        Ok(Self { container, sockets, unix, groups, stdio })
+    }
+}
+
+pub(super) fn note(object: &Object, around: &Surroundings<'_>, into: &mut Snapshot) -> io::Result<()> {
+    let (subject, stat, container) = (object.holder.subject(), &object.stat, around.container);
+    let fd = container.fetch(subject)?;
+    if object.identity().is_some() {
+        let owner =
+            [container.users.inside(stat.st_uid), container.groups.inside(stat.st_gid), stat.st_mode & 0o777];
+        into.note(Row::Owners, subject, "user, group and mode", words(owner));
+    }
+    match object.kind {
+        Kind::Socket => sockets::note(object, &fd, around, into)?,
+        // The shim empties and fills these pipes.
+        Kind::Pipe if around.stdio.contains(&Some(stat.st_ino)) => {}
+        Kind::Pipe => {
+            into.note(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
+            into.note(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);
+        }
+        Kind::Terminal => note_terminal(subject, &fd, into),
+        Kind::Deleted => {
+            into.note(Row::Descriptors, subject, "the size", stat.st_size);
+            // Only a memfd has seals.
+            into.note(
+                Row::Descriptors,
+                subject,
+                "the set of seals",
+                fcntl_get_seals(&fd).map_or(0, |set| set.bits()),
+            );
+        }
+        Kind::Inotify if ioctl_fionread(&fd)? > 0 => {
+            into.note(Row::UnreadEvents, subject, "an event", "unread")
+        }
+        Kind::Inotify => {}
+    }
+    Ok(())
+}
+
+/// A terminal that has been hung up tells nothing.
+fn note_terminal(subject: Subject, terminal: &OwnedFd, into: &mut Snapshot) {
+    let (Ok(modes), Ok(size)) = (tcgetattr(terminal), tcgetwinsize(terminal)) else { return };
+    let bits = [
+        modes.input_modes.bits(),
+        modes.output_modes.bits(),
+        modes.control_modes.bits(),
+        modes.local_modes.bits(),
+    ];
+    into.note(Row::Terminals, subject, "the set of modes", words(bits));
+    into.note(Row::Terminals, subject, "the size", format_args!("{}x{}", size.ws_col, size.ws_row));
+}

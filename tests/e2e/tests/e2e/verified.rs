@@ -1,0 +1,138 @@
+//! A move is verified, or undone. For each row of the comparison, CRIU's half is made to go wrong.
+
+use anyhow::{Context, Result, ensure};
+use container_checkpoint::verify::Row;
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::faults::{Action, Point};
+use dray_e2e::{manifest, wait};
+use std::fs;
+use std::time::Duration;
+
+const TASK: &str = "subject-0";
+const SOON: Duration = Duration::from_secs(30);
+
+/// In the images whose names begin so, the first bytes are replaced by the second.
+type Damage = (&'static str, Vec<u8>, Vec<u8>);
+
+/// What makes CRIU restore a row wrongly. Nothing where CRIU gets it wrong by itself. The values are those of `verified.py`.
+fn damage(row: Row) -> Vec<Damage> {
+    let number = |image, from, to| (image, varint(from), varint(to));
+    let field = |image, tag: u64, from, to| {
+        let [from, to] = [from, to].map(|value| [varint(tag << 3), varint(value)].concat());
+        (image, from, to)
+    };
+    let text = |image, from: &str, to: &str| (image, from.into(), to.into());
+    match row {
+        Row::Processes => vec![field("pstree", 3, 2, 1)],
+        Row::Names => vec![text("core-2.", "stranger", "somebody")],
+        Row::Credentials => vec![number("core-2.", 54321, 54322)],
+        Row::Capabilities => vec![number("core-2.", 0x8004_05fb, 0x8004_05fa)],
+        Row::Sandbox => vec![field("core-2.", 18, 1, 0)],
+        // Dray doesn't raise a hard limit.
+        Row::Limits => vec![number("core-1.", 987_654_321, 987_654_320)],
+        Row::Scheduling => vec![field("core-1.", 14, 777, 778)],
+        Row::Signals => vec![number("core-2.", 0x10_0a05, 0x10_0a04)],
+        Row::Timers => vec![number("files", 7_654_321, 7_654_322)],
+        Row::Directories => vec![field("fs-1.", 3, 0o456, 0o457)],
+        Row::Terminals => vec![number("tty-info", 43210, 43211)],
+        Row::Mappings => vec![field("mm-1.", 3, 0x34_5000, 0x34_6000)],
+        Row::Descriptors => vec![number("files", 6_543_210, 6_543_211)],
+        // The lock is lost because its file is mapped. The description says which lock to take again.
+        Row::Locks => vec![text("dray.json", "5432109", "5432108")],
+        Row::Events => vec![number("files", 4_321_098, 4_321_099)],
+        Row::Sockets => vec![field("files", 10, 1357, 1358)],
+        Row::Queues => vec![number("pipes-data", 1 << 17, 1 << 18)],
+        Row::Namespaces => vec![number("ipcns-sem", 3_210_987, 3_210_988)],
+        Row::Tuning | Row::Owners | Row::UnreadEvents | Row::SocketOptions | Row::Multicast | Row::Peers => {
+            Vec::new()
+        }
+    }
+}
+
+#[test]
+fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Result<()> {
+    with("verified", Size { schedulers: 1, nodes: 2 }, |cluster| {
+        cluster.import("python")?;
+        cluster.apply(&manifest::python("subject", include_str!("verified.py")))?;
+        let home = cluster.running(TASK)?.node;
+        let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
+        let had = next_report(cluster)?;
+        ensure!(had.contains("((2, 54321, 54321), b'(1, 0, 0)', (2, 54321, 54321))"), "{had}");
+        ensure!(
+            said(cluster, "not offered: ")? == ["[38, 38, 38, 38]"],
+            "Landlock and its like must answer ENOSYS"
+        );
+
+        for row in Row::all() {
+            let moved = cluster.migration_over(&damaged_move(cluster, &away, row)?)?;
+            let named =
+                moved.failure.split_once("the move would change the task: ").map_or("", |said| said.1);
+            ensure!(named.contains(&row.to_string()), "{row:?}: {moved:?}");
+            ensure!(
+                cluster.running(TASK)?.node == home && next_report(cluster)? == had,
+                "{row:?} wasn't undone"
+            );
+        }
+        for target in [&away, &home] {
+            cluster.moved(TASK, target)?;
+            next_report(cluster)?;
+        }
+        let changed = said(cluster, "has: ")?.into_iter().find(|has| *has != had);
+        ensure!(changed.is_none() && cluster.task(TASK)?.restarts == 0, "it had {had}, and then {changed:?}");
+        cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
+        next_report(cluster)?;
+        ensure!(said(cluster, "inotify: ")? == ["(-1, 16384)"], "the unread event must become an overflow");
+
+        cluster.configure(&away, "[migration]\nverify = \"security\"\n")?;
+        let moved = cluster.migration_over(&damaged_move(cluster, &away, Row::Names)?)?;
+        ensure!(
+            cluster.running(TASK)?.node == away && next_report(cluster)? == had,
+            "turned down: {moved:?}"
+        );
+        Ok(())
+    })
+}
+
+/// Begins a move in which a row goes wrong. Returns the migration's name.
+fn damaged_move(cluster: &Cluster, target: &str, row: Row) -> Result<String> {
+    let damage = damage(row);
+    let _idle = damage
+        .is_empty()
+        .then(|| cluster.failpoint(target, Point::TargetCarrying, Action::Fail))
+        .transpose()?;
+    let pause = cluster.failpoint(target, Point::TargetReceived, Action::Pause)?;
+    let migration = cluster.migrate(TASK, target)?;
+    pause.reached()?;
+    let dumps = fs::read_dir(format!("/proc/{}/root/run/dray/checkpoints", cluster.pid(target)?))?;
+    let images: Vec<_> =
+        dumps.flatten().flat_map(|dump| fs::read_dir(dump.path())).flatten().flatten().collect();
+    for (name, from, to) in damage {
+        let image = images
+            .iter()
+            .find(|image| image.file_name().to_string_lossy().starts_with(name))
+            .context(name)?;
+        let mut bytes = fs::read(image.path())?;
+        let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&from)).collect();
+        ensure!(!places.is_empty(), "{name} has nothing to damage for {row:?}");
+        places.into_iter().for_each(|at| bytes[at..at + from.len()].copy_from_slice(&to));
+        fs::write(image.path(), bytes)?;
+    }
+    Ok(migration)
+}
+
+/// What the program sees of itself from now on.
+fn next_report(cluster: &Cluster) -> Result<String> {
+    let before = said(cluster, "has: ")?.len();
+    wait::until("the program's next report", SOON, || Ok(said(cluster, "has: ")?.into_iter().nth(before + 1)))
+}
+
+fn said(cluster: &Cluster, beginning: &str) -> Result<Vec<String>> {
+    let log = cluster.ctl(&["logs", TASK])?;
+    Ok(log.lines().filter_map(|line| line.strip_prefix(beginning)).map(str::to_owned).collect())
+}
+
+/// A number as Protocol Buffers write it.
+fn varint(number: u64) -> Vec<u8> {
+    let low = number.to_le_bytes()[0];
+    if number < 0x80 { vec![low] } else { [vec![low | 0x80], varint(number >> 7)].concat() }
+}
