@@ -392,7 +392,9 @@ impl Run<'_> {
         let worked = self.lap();
         self.init = notification.pid.or(self.init);
         self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
-        self.terminals.on(&notification.event, self.init, self.cgroups).map_err(|error| refusal(&error))?;
+        self.terminals
+            .on(&notification.event, self.init, &self.spec.cgroups)
+            .map_err(|error| refusal(&error))?;
         match notification.event {
             Event::SetupNamespaces => {
                 self.phases.restore += worked;

@@ -28,9 +28,9 @@ pub(crate) mod process;
 pub(crate) mod protect;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod ptrace;
-pub(crate) mod terminal;
 pub(crate) mod sched;
 pub(crate) mod socket;
+pub(crate) mod terminal;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod uffd;
 

@@ -62,7 +62,8 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<Group> {
 
 /// Notes for example `239.1.2.3%eth0` as `joined-for 10.0.0.7`. The sources after `joined` are those that are blocked.
 pub(super) fn note(socket: &Socket<'_>, subject: Subject, groups: &[Group], into: &mut Snapshot) {
-    for group in groups {
+    // The kernel lists the newest group first. They are joined again in the order in which they are noted.
+    for group in groups.iter().rev() {
         if let Ok(filter) = group.filter(socket.fd) {
             into.note(Row::Multicast, subject, format_args!("{}%{}", group.address, group.interface), filter);
         }

@@ -53,7 +53,7 @@ const GROUPS: [Group; 11] = [
         ("IP_HDRINCL", 3, OFF), ("IP_RECVOPTS", 6, OFF), ("IP_RETOPTS", 7, OFF), ("IP_PKTINFO", 8, OFF), ("IP_RECVTTL", 12, OFF),
         ("IP_RECVTOS", 13, OFF), ("IP_RECVORIGDSTADDR", 20, OFF), ("IP_CHECKSUM", 23, OFF), ("IP_RECVFRAGSIZE", 25, OFF),
         ("IP_RECVERR_RFC4884", 26, OFF), ("IP_MULTICAST_IF", 32, OFF), ("IP_MULTICAST_TTL", 33, ON), ("IP_MULTICAST_LOOP", 34, ON),
-        ("IP_MULTICAST_ALL", 49, ON), ("IP_UNICAST_IF", 50, OFF),
+        ("IP_MULTICAST_ALL", 49, ALWAYS), ("IP_UNICAST_IF", 50, OFF),
     ] },
     Group { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6, options: &[
         ("IPV6_UNICAST_HOPS", 16, &[64]), ("IPV6_MTU_DISCOVER", 23, ON), ("IPV6_RECVERR", 25, OFF), ("IPV6_V6ONLY", 26, OFF),
@@ -211,7 +211,7 @@ mod tests {
             for kind in [SocketType::STREAM, SocketType::DGRAM] {
                 let (fd, mut noted) = (socket(family, kind, None).unwrap(), Snapshot::default());
                 note(&Socket::of(fd.as_fd()).unwrap(), Subject::Container, Side::Source, &mut noted);
-                let always = ["SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
+                let always = ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
                 assert!(noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)), "{noted:?}");
                 assert!(!noted.is_empty());
             }

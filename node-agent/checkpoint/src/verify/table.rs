@@ -98,6 +98,10 @@ const CHANGES: &[(&str, &str)] = &[
         "Unread UDP datagrams, and errors that wait in a socket",
         "They are lost. Dray first tries to freeze at a moment without datagrams",
     ),
+    (
+        "A terminal's half-typed line, unread input of the container's own terminal, `TIOCEXCL`",
+        "They are lost",
+    ),
     ("What TCP has learnt of the path", "Congestion window and round-trip time are measured anew"),
     (
         "Unix connections from before the move",

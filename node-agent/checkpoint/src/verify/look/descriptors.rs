@@ -37,7 +37,10 @@ pub(super) fn note(
         let link = links.link(&name)?;
         let numbered = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
         into.note(Row::Descriptors, holder.subject(), OBJECT, numbered.unwrap_or(&link));
-        if note_info(holder.subject(), &infos.read(&name)?, into) & libc::O_PATH == 0 {
+        // A terminal that was opened by `TIOCGPTPEER` shows that call's `O_CLOEXEC` for ever, whatever its descriptor has.
+        let lasting =
+            if link.starts_with("/dev/pts/") { LASTING_FLAGS & !libc::O_CLOEXEC } else { LASTING_FLAGS };
+        if note_info(holder.subject(), &infos.read(&name)?, lasting, into) & libc::O_PATH == 0 {
             objects.extend(Object::of(holder, &link, links.stat(&name)?));
         }
     }
@@ -45,14 +48,14 @@ pub(super) fn note(
 }
 
 /// Returns the descriptor's flags.
-fn note_info(subject: Subject, info: &str, into: &mut Snapshot) -> i32 {
+fn note_info(subject: Subject, info: &str, lasting: i32, into: &mut Snapshot) -> i32 {
     let mut flags = 0;
     for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
         let value = value.trim();
         match name {
             "pos" => into.note(Row::Descriptors, subject, "the position", value),
             "flags" => {
-                flags = i32::from_str_radix(value, 8).unwrap_or(0) & LASTING_FLAGS;
+                flags = i32::from_str_radix(value, 8).unwrap_or(0) & lasting;
                 into.note(Row::Descriptors, subject, "the set of flags", format_args!("0{flags:o}"));
             }
             "lock" => {
