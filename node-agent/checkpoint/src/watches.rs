@@ -24,7 +24,7 @@ type Inode = (u64, u64);
 /// The paths of all files that the container's processes watch, as paths inside the container.
 pub(crate) fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
     let pids = freezer.pids().unwrap_or_default();
-    let watched: BTreeSet<Inode> = pids.into_iter().flat_map(watched_by).collect();
+    let watched = distinct(pids.into_iter().flat_map(watched_by));
     if watched.is_empty() {
         return Vec::new();
     }
@@ -39,7 +39,14 @@ fn watched_by(pid: i32) -> BTreeSet<Inode> {
     let watching =
         fds.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == Path::new("anon_inode:inotify")));
     let lists = watching.filter_map(|fd| fs::read_to_string(base.join("fdinfo").join(fd.file_name())).ok());
-    lists.flat_map(|list| list.lines().filter_map(inode).collect::<Vec<_>>()).collect()
+    distinct(lists.flat_map(|list| list.lines().filter_map(inode).collect::<Vec<_>>()))
+}
+
+/// Every duplicate of a descriptor lists all watches again. `collect` would keep all of these before it drops the repeated ones.
+fn distinct(all: impl Iterator<Item = Inode>) -> BTreeSet<Inode> {
+    let mut set = BTreeSet::new();
+    set.extend(all);
+    set
 }
 
 /// Parses `inotify wd:1 ino:11c588 sdev:55 mask:100 ...`. The numbers are hexadecimal (proc_pid_fdinfo(5)).

@@ -30,6 +30,7 @@ fn program() {
         Some("direct") => direct::read_again_and_again(|| say("ready")),
         Some("direct-once") => direct::read_when_told(|| say("ready")),
         Some("share") => sharing::run(|| say("ready")),
+        Some("sparse") => sharing::hold_sparse(|| say("ready")),
         Some("blocked") => blocked::run(|| say("ready")),
         _ => {}
     }
@@ -227,6 +228,21 @@ fn memory_that_a_device_writes_to_is_what_it_was_when_it_froze() {
 fn shared_memory_is_what_it_was_when_it_froze() {
     follow(Engine::detect(), 40, "share");
     follow(Engine::None, 10, "share");
+}
+
+#[test]
+fn holes_in_shared_memory_cost_nothing() {
+    let peak_kib = || procfs::process::Process::myself().and_then(|own| own.status()).expect("status").vmhwm;
+    let program = Program::start("sparse");
+    let cgroup = Cgroup::make();
+    cgroup.take(&program);
+    let mut tracker = Tracker::new(Engine::detect(), cgroup.0.clone());
+    let before = peak_kib().expect("a peak");
+    let scan = tracker.scan().expect("scan");
+    Target::default().apply(&scan, &mut tracker, false);
+    assert!(scan.processes[0].mappings.bytes() > 1 << 40, "the segment is carried");
+    let grown_kib = peak_kib().expect("a peak") - before;
+    assert!(grown_kib < 10 << 10, "{grown_kib} KiB");
 }
 
 /// A device may write to a page long after the kernel has taken note of it.

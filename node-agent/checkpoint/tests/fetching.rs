@@ -219,3 +219,38 @@ fn a_pager_does_not_outlive_those_who_wait() {
     victim.child.wait().expect("wait");
     assert!(matches!(next(&mut pager), Report::Filled { .. }));
 }
+
+/// Lets a victim run that lacks every other page of its large mapping, which nobody brings. Returns the pager's last report, and
+/// the most memory that the pager has used, in MiB.
+fn with_scattered_pages(scenario: &str) -> (Report, i64) {
+    use nix::sys::resource::{UsageWho, getrusage};
+    let mut victim = Victim::start(scenario);
+    let mut store = victim.rob();
+    let maps =
+        procfs::process::Process::new(victim.pids[0]).and_then(|process| process.maps()).expect("maps");
+    let is_large = |(start, end): &(u64, u64)| end - start >= victim::UNTOUCHED_BYTES as u64;
+    let (start, end) = maps.iter().map(|map| map.address).find(is_large).expect("a large mapping");
+    // The kernel may have joined the mapping with its neighbours.
+    let pages = (start + (8 << 20)..end - (8 << 20)).step_by(2 * 4096).map(|page| Span::new(page, page + 1));
+    store.miss(victim.pids[0].cast_unsigned(), &pages.collect()).expect("miss");
+    let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
+    assert_eq!(next(&mut pager), Report::Ready);
+    victim.go();
+    let report = next(&mut pager);
+    drop(pager);
+    (report, getrusage(UsageWho::RUSAGE_CHILDREN).expect("usage").max_rss() >> 10)
+}
+
+#[test]
+fn forks_share_the_list_of_missing_pages() {
+    let (report, peak_mib) = with_scattered_pages("idle children");
+    eprintln!("the pager has used {peak_mib} MiB");
+    assert!(matches!(report, Report::Filled { .. }) && (1..64).contains(&peak_mib), "{report:?}");
+}
+
+#[test]
+fn a_pager_gives_up_before_it_takes_the_memory_of_the_node() {
+    let (report, peak_mib) = with_scattered_pages("moving children");
+    assert!(matches!(&report, Report::Failed { message } if message.contains("too often")), "{report:?}");
+    assert!(peak_mib < 512, "{peak_mib} MiB");
+}

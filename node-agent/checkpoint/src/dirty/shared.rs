@@ -42,7 +42,33 @@ struct Segment {
     /// The addresses that the segment has in that process.
     span: Span,
     /// The checksums of the pages that the target has.
-    sums: Vec<u64>,
+    sums: SparseSums,
+}
+
+/// Checksums by the numbers of their pages, in groups of [`PIECE`] pages. Holes take no room: a segment of many terabytes costs
+/// its container nothing.
+#[derive(Debug, Default)]
+struct SparseSums(BTreeMap<usize, Box<[u64; PIECE]>>);
+
+impl SparseSums {
+    fn get(&self, page: usize) -> u64 {
+        self.0.get(&(page / PIECE)).map_or_else(nothing, |group| group[page % PIECE])
+    }
+
+    fn get_mut(&mut self, page: usize) -> &mut u64 {
+        &mut self.0.entry(page / PIECE).or_insert_with(|| Box::new([nothing(); PIECE]))[page % PIECE]
+    }
+
+    /// Notes that the target has nothing in these pages.
+    fn clear(&mut self, pages: Range<usize>) {
+        let mut empty = Vec::new();
+        for (number, group) in self.0.range_mut(pages.start / PIECE..pages.end.div_ceil(PIECE)) {
+            let first = number * PIECE;
+            group[pages.start.saturating_sub(first)..PIECE.min(pages.end - first)].fill(nothing());
+            empty.extend((**group == [nothing(); PIECE]).then_some(*number));
+        }
+        empty.iter().for_each(|number| drop(self.0.remove(number)));
+    }
 }
 
 impl Shared {
@@ -61,8 +87,11 @@ impl Shared {
                 let is_same =
                     |known: &Segment| !found.fresh && known.pid == found.pid && known.span == mapped.span;
                 let known = before.remove(&mapped.inode).filter(is_same);
-                let segment =
-                    known.unwrap_or(Segment { pid: found.pid, span: mapped.span, sums: Vec::new() });
+                let segment = known.unwrap_or(Segment {
+                    pid: found.pid,
+                    span: mapped.span,
+                    sums: SparseSums::default(),
+                });
                 if let Ok(true) = segment.can_be_carried() {
                     found.mappings.insert(segment.span);
                     self.segments.insert(mapped.inode, segment);
@@ -113,7 +142,7 @@ impl Shared {
             segment.pid == pid && (segment.span.start..segment.span.end).contains(&address)
         };
         let segment = self.segments.values_mut().find(holds)?;
-        segment.sums.get_mut(number(address - segment.span.start))
+        Some(segment.sums.get_mut(number(address - segment.span.start)))
     }
 }
 
@@ -135,15 +164,16 @@ impl Segment {
     /// Compares the segment with what the target has, and adds its pages to what was found in its process.
     fn scan(&mut self, found: &mut ProcessScan) -> io::Result<()> {
         let (file, pages) = self.open()?;
-        self.sums.resize(pages, nothing());
+        // The file may have grown beyond the mapping since the segment was found.
+        let pages = pages.min(number(self.span.bytes()));
         let (mut present, mut written, mut behind) = (Ranges::new(), Ranges::new(), 0);
         while let Some(data) = next_data(&file, behind..pages)? {
-            self.sums[behind..data.start].fill(nothing());
+            self.sums.clear(behind..data.start);
             self.compare(&file, data.clone(), &mut written)?;
             present.insert(self.span_of(data.clone()));
             behind = data.end;
         }
-        self.sums[behind..].fill(nothing());
+        self.sums.clear(behind..usize::MAX);
         found.present = found.present.union(&present);
         found.written = found.written.union(&written);
         Ok(())
@@ -157,7 +187,7 @@ impl Segment {
             let content = &mut buffer[..piece.len() * PAGE];
             read(file, content, first as u64 * PAGE_BYTES)?;
             for (page, content) in piece.zip(content.chunks_exact(PAGE)) {
-                if sum(content) != self.sums[page] {
+                if sum(content) != self.sums.get(page) {
                     written.insert(self.span_of(page..page + 1));
                 }
             }

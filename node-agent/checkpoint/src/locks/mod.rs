@@ -48,6 +48,9 @@ pub struct HeldLock {
     pub lock: Lock,
 }
 
+/// How many locks are written down. Each duplicate of a descriptor shows all of its locks again, and costs the container nothing.
+const LOCKS_MAX: usize = 1 << 18;
+
 /// The locks of a container can't be found out, or not be restored.
 #[derive(Debug, Error)]
 pub enum LockError {
@@ -66,6 +69,9 @@ pub enum LockError {
         #[source]
         cause: io::Error,
     },
+    /// The container holds too many locks.
+    #[error("the container holds more than {LOCKS_MAX} file locks, counted once for each descriptor")]
+    TooMany,
     /// A process that held a lock has not been restored.
     #[error("process {process} held a file lock, but was not restored")]
     Missing {
@@ -118,6 +124,9 @@ fn held(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     for (process, pid) in processes(freezer)? {
         for fd in files(pid)? {
             found.extend(locks(pid, fd)?.into_iter().map(|lock| HeldLock { process, fd, lock }));
+            if found.len() > LOCKS_MAX {
+                return Err(LockError::TooMany);
+            }
         }
     }
     Ok(found)

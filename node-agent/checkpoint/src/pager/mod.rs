@@ -29,6 +29,7 @@
 mod absent;
 mod attach;
 mod fetch;
+mod missing;
 mod present;
 mod serve;
 mod space;

@@ -3,6 +3,7 @@
 mod copy;
 mod hear;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
@@ -18,7 +19,7 @@ use crate::sys::uffd::Uffd;
 use super::fetch::Fetcher;
 use super::space::{Answer, Space, WINDOW_BYTES};
 use copy::{PATIENCE, Verdict, broken, judge};
-use hear::MANY;
+use hear::{MANY, memory_budget};
 
 /// How many bytes are filled between two looks at who waits. A thread waits no longer than that takes.
 const CHUNK_BYTES: u64 = 128 << 10;
@@ -69,6 +70,9 @@ pub enum ServeError {
     /// The container has been short of memory for a long time.
     #[error("there was no memory to fill for {} s", PATIENCE.as_secs())]
     NoMemory,
+    /// The pager's lists have become too large. They don't count against the container's limit of memory.
+    #[error("its processes forked and changed their mappings too often before their memory had arrived")]
+    TooManyChanges,
 }
 
 /// What the pager has done so far.
@@ -84,8 +88,8 @@ pub(super) struct Tally {
 struct Client {
     uffd: Uffd,
     space: Space,
-    /// The addresses of faults that are still to be answered.
-    faults: Vec<u64>,
+    /// The addresses of faults that are still to be answered. A thread that gets signals repeats its fault.
+    faults: BTreeSet<u64>,
     /// All missing pages below this address have to be fetched, as far as is known.
     cursor: u64,
     /// Whether another process uses the same pages of the store, because one of them has forked.
@@ -97,7 +101,7 @@ struct Client {
 
 impl Client {
     fn new(uffd: Uffd, space: Space, shares: bool) -> Self {
-        Self { uffd, space, faults: Vec::new(), cursor: 0, shares, stuck: false, gone: false }
+        Self { uffd, space, faults: BTreeSet::new(), cursor: 0, shares, stuck: false, gone: false }
     }
 }
 
@@ -114,6 +118,8 @@ pub(super) struct Server<'a> {
     held_up: bool,
     /// When there are this many address spaces, the pager looks which processes have ended.
     many: usize,
+    /// How much memory the pager may use.
+    budget_bytes: u64,
     buffer: Vec<u8>,
     tally: Tally,
     short_since: Option<Instant>,
@@ -126,6 +132,7 @@ impl<'a> Server<'a> {
         spaces: Vec<(Uffd, Space)>,
         processes: Vec<OwnedFd>,
     ) -> Self {
+        let budget_bytes = memory_budget(spaces.iter().map(|(_, space)| space.missing_bytes()).sum());
         let client = |(uffd, space)| Client::new(uffd, space, false);
         let clients = spaces.into_iter().map(client).collect();
         let buffer = vec![0; usize::try_from(CHUNK_BYTES.max(WINDOW_BYTES)).unwrap_or_default()];
@@ -139,6 +146,7 @@ impl<'a> Server<'a> {
             fetched,
             held_up: false,
             many: MANY,
+            budget_bytes,
             buffer,
             tally,
             short_since: None,
@@ -182,7 +190,7 @@ impl<'a> Server<'a> {
                 if self.answer(at, address)? {
                     self.tally.faults += 1;
                 } else {
-                    self.clients[at].faults.push(address);
+                    self.clients[at].faults.insert(address);
                     all = false;
                 }
             }

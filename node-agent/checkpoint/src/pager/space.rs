@@ -13,6 +13,7 @@
 //!
 //! Until the missing report has been read, the kernel lets nobody fill any page of this address space.
 
+use super::missing::Missing;
 use crate::pages::{Extent, Extents};
 use crate::ranges::{Ranges, Span};
 
@@ -45,7 +46,7 @@ pub(super) enum Answer {
 /// The missing pages of one address space.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Space {
-    missing: Extents,
+    missing: Missing,
     /// The addresses whose faults come to us, as far as the kernel has reported changes.
     ours: Ranges,
     /// Those of them from which memory has moved away.
@@ -63,12 +64,17 @@ struct Arrival {
 impl Space {
     /// An address space in which `missing` is to be filled. The kernel tells the faults of the ranges `ours`.
     pub(super) fn new(missing: Extents, ours: Ranges) -> Self {
-        Self { missing, ours, ..Self::default() }
+        Self { missing: Missing::new(&missing), ours, ..Self::default() }
     }
 
     /// Whether no page is missing any more.
     pub(super) fn is_full(&self) -> bool {
         self.missing.is_empty() && self.waiting.is_empty()
+    }
+
+    /// How many bytes are missing, apart from memory that is being moved.
+    pub(super) fn missing_bytes(&self) -> u64 {
+        self.missing.within(Span { start: 0, end: u64::MAX }).map(|extent| extent.span.bytes()).sum()
     }
 
     /// What a thread gets that touches `address`.
@@ -86,8 +92,8 @@ impl Space {
 
     /// The next missing pages to fill when no thread waits: at most `bytes`, at or behind the address `from`.
     pub(super) fn next(&self, from: u64, bytes: u64) -> Option<Extent> {
-        let first = self.missing.at_or_after(from)?;
-        let start = first.span.start.max(from);
+        let first = self.missing.within(Span { start: from, end: u64::MAX }).next()?;
+        let start = first.span.start;
         Some(first.within(Span { start, end: start.saturating_add(bytes) }))
     }
 
@@ -292,7 +298,7 @@ mod tests {
                     prop_assert_eq!(found, *content, "page {}", page);
                 }
                 let missing = model.values().flatten().count() as u64;
-                prop_assert_eq!(space.missing.pages(), missing);
+                prop_assert_eq!(space.missing.within(Span { start: 0, end: u64::MAX }).collect::<Extents>().pages(), missing);
             }
         }
     }

@@ -62,12 +62,6 @@ impl Extents {
         self.0.iter().map(Extent::of)
     }
 
-    /// The first extent that ends behind `address`.
-    #[must_use]
-    pub fn at_or_after(&self, address: u64) -> Option<Extent> {
-        self.touching(Span { start: address, end: u64::MAX }).next()
-    }
-
     /// The stored pages of `span`, in ascending order.
     pub fn within(&self, span: Span) -> impl Iterator<Item = Extent> + '_ {
         self.touching(span).map(move |extent| extent.within(span)).filter(|part| !part.span.is_empty())
@@ -181,7 +175,7 @@ mod tests {
             let within: Extents = extents.within(span(start, count)).collect();
             let expected: BTreeMap<u64, u64> = pages.range(start..start + count).map(|(p, o)| (*p, *o)).collect();
             prop_assert_eq!(model(&within), expected);
-            let next = extents.at_or_after(start * PAGE_BYTES).map(|extent| extent.span.start.max(start * PAGE_BYTES));
+            let next = extents.within(Span { start: start * PAGE_BYTES, end: u64::MAX }).next().map(|extent| extent.span.start);
             prop_assert_eq!(next, pages.range(start..).next().map(|(page, _)| page * PAGE_BYTES));
         }
     }

@@ -40,6 +40,20 @@ pub fn run(ready: impl Fn()) {
     }
 }
 
+/// Maps a terabyte of which only the last page has content, and waits.
+pub fn hold_sparse(ready: impl Fn()) {
+    const BYTES: usize = 1 << 40;
+    let file = memfd_create("sparse", MemfdFlags::CLOEXEC).expect("memfd");
+    pwrite(&file, &[1], BYTES as u64 - 1).expect("write");
+    // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
+    unsafe { mmap(ptr::null_mut(), BYTES, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0) }
+        .expect("mmap");
+    ready();
+    loop {
+        std::thread::park();
+    }
+}
+
 fn write(pages: [*mut u8; 2], value: u8) {
     // SAFETY: the caller's mappings; other processes may write there, too, which a volatile write allows for.
     pages.iter().for_each(|page| unsafe { page.write_volatile(value) });

@@ -42,6 +42,8 @@ fn play(scenario: &str) {
         "exec" => exec(),
         "ended" => ended_often(),
         "crowd" => crowd(),
+        "idle children" => idle_children(|_| ()),
+        "moving children" => idle_children(|memory| _ = memory.moved(memory.bytes, Some(map(memory.bytes)))),
         "exit" => {
             let _memory = Memory::filled(64 * MIB, 1);
             wait(&[]);
@@ -281,6 +283,30 @@ fn crowd() {
     drop(opener);
     children.into_iter().for_each(reap);
     memory.check();
+}
+
+/// The size of the mapping that [`idle_children`] never touches.
+pub(crate) const UNTOUCHED_BYTES: usize = 512 * MIB;
+
+/// Has 200 children at the same time, each of which does one thing with a large mapping.
+fn idle_children(act: fn(Memory)) {
+    let memory = Memory { start: map(UNTOUCHED_BYTES), bytes: UNTOUCHED_BYTES, seed: 0, first: 0 };
+    let (mut gate, opener) = io::pipe().expect("a pipe");
+    wait(&[]);
+    let child = |_| {
+        forked().unwrap_or_else(|| {
+            set_pdeathsig(Signal::SIGKILL).expect("die with the test");
+            act(memory);
+            // SAFETY: the child's copy, which it doesn't use otherwise.
+            unsafe { libc::close(opener.as_raw_fd()) };
+            let _end = gate.read(&mut [0]);
+            // SAFETY: ends a child that shares nothing with us.
+            unsafe { libc::_exit(0) }
+        })
+    };
+    let children: Vec<i32> = (0..200).map(child).collect();
+    drop(opener);
+    children.into_iter().for_each(reap);
 }
 
 /// One thread, all kinds of changes, each followed by a look.

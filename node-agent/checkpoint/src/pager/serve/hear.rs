@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::AsFd;
 
+use nix::sys::resource::{UsageWho, getrusage};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
@@ -14,6 +15,20 @@ use super::{Client, Pause, ServeError, Server};
 
 /// With fewer processes than this, nobody looks which of them have ended.
 pub(super) const MANY: usize = 32;
+
+/// How much the pager may grow for any container.
+const GROWTH_BYTES: u64 = 256 << 20;
+
+/// How much memory a pager may use that begins now. Each missing page may become an extent of its own, which takes less than a
+/// 64th of the page's size.
+pub(super) fn memory_budget(missing_bytes: u64) -> u64 {
+    peak_bytes() + GROWTH_BYTES + missing_bytes / 64
+}
+
+/// The most memory that this process has used so far.
+fn peak_bytes() -> u64 {
+    getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.max_rss().unsigned_abs() << 10)
+}
 
 impl Server<'_> {
     /// Receives the messages of the kernel, the shim and an agent. Waits a little for them if there is nothing else to do.
@@ -54,13 +69,13 @@ impl Server<'_> {
             }
             Err(cause) => return Err(ServeError::Hear(cause)),
         }
-        Ok(())
+        if peak_bytes() > self.budget_bytes { Err(ServeError::TooManyChanges) } else { Ok(()) }
     }
 
     fn hear(&mut self, at: usize, message: Message) {
         let client = &mut self.clients[at];
         match message {
-            Message::Fault { address } => client.faults.push(address),
+            Message::Fault { address } => drop(client.faults.insert(address)),
             Message::Removed(span) => client.space.apply(Change::Removed(span)),
             Message::Unmapped(span) => client.space.apply(Change::Unmapped(span)),
             Message::Moved { from, to, bytes } => {
