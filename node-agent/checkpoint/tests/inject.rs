@@ -409,7 +409,14 @@ fn a_call_that_waits_is_interrupted() {
 #[test]
 fn another_call_than_ours_is_not_made() {
     // mov $34, %eax; syscall: pause(2).
-    const PAUSE: [u8; 7] = [0xb8, 0x22, 0, 0, 0, 0x0f, 0x05];
+    check_no_call_by(&[0xb8, 0x22, 0, 0, 0, 0x0f, 0x05]);
+    // int $0x80: all registers are as we set them, but our number means mkdir(2).
+    if fs::exists("/proc/sys/abi/vsyscall32").expect("/proc") {
+        check_no_call_by(&[0xcd, 0x80]);
+    }
+}
+
+fn check_no_call_by(instructions: &[u8]) {
     let mut program = Program::start("wait");
     let maps = fs::read_to_string(format!("/proc/{}/maps", program.pid())).expect("maps");
     let vdso = maps.lines().find(|line| line.ends_with("[vdso]")).expect("a vDSO");
@@ -419,9 +426,9 @@ fn another_call_than_ours_is_not_made() {
         visit.read(start, &mut code)?;
         let at = code.windows(2).position(|bytes| bytes == [0x0f, 0x05]).expect("a call");
         let at = start + at as u64;
-        let mut before = [0; PAUSE.len()];
+        let mut before = vec![0; instructions.len()];
         visit.read(at, &mut before)?;
-        visit.write(at, &PAUSE)?;
+        visit.write(at, instructions)?;
         let called = visit.call(libc::SYS_getpid, [0; 6]);
         visit.write(at, &before)?;
         called

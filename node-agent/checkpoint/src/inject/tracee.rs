@@ -240,7 +240,8 @@ impl Visit {
         let arguments = |of: &Registers| [of.rdi, of.rsi, of.rdx, of.r10, of.r8, of.r9];
         let is_ours = found.rip == wanted.rip + SYSCALL.len() as u64
             && found.orig_rax == wanted.rax
-            && arguments(&found) == arguments(wanted);
+            && arguments(&found) == arguments(wanted)
+            && ptrace::is_in_native_call(self.pid).unwrap_or(false);
         if !is_ours {
             self.set_registers(&Registers { orig_rax: !0, ..found })?;
         }

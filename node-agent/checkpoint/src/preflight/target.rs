@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::statvfs;
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, statvfs};
 use serde::{Deserialize, Serialize};
 
 use super::report::{Blocker, Name, Report, Resource};
@@ -101,7 +101,7 @@ impl Offer {
         let memory = fs::read_to_string("/proc/meminfo")?;
         let huge_page = kibibytes(&memory, "Hugepagesize:");
         Ok(Self {
-            absent: needs.paths.iter().filter(|path| !path.exists()).cloned().collect(),
+            absent: needs.paths.iter().filter(|path| !kernel_has(path)).cloned().collect(),
             memory_bytes: kibibytes(&memory, "MemAvailable:"),
             huge_bytes: number(&memory, "HugePages_Free:") * huge_page,
             bits32: Path::new(RUNS_32_BIT).exists(),
@@ -109,6 +109,14 @@ impl Offer {
             checkpoint_bytes,
         })
     }
+}
+
+/// Whether a path exists in `/proc` or `/sys`. The source chooses the path, and must learn nothing about other files of this node.
+fn kernel_has(path: &Path) -> bool {
+    (path.starts_with("/proc") || path.starts_with("/sys"))
+        && path.components().all(|part| part != Component::ParentDir)
+        && openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_MAGICLINKS)
+            .is_ok()
 }
 
 /// How many bytes can still be written to the file system of a directory.
@@ -195,6 +203,8 @@ mod tests {
             needs.unmet(&Offer::here(&needs, Path::new("/"), 20).unwrap())
         };
         assert_eq!(here("/proc/self"), []);
-        assert_eq!(here("/proc/no-such"), [Blocker::NoSuchPath { path: "/proc/no-such".into() }]);
+        for path in ["/proc/no-such", "/etc", "/proc/../etc", "/proc/self/root/etc"] {
+            assert_eq!(here(path), [Blocker::NoSuchPath { path: path.into() }]);
+        }
     }
 }

@@ -78,6 +78,20 @@ pub(crate) fn registers(tid: i32) -> io::Result<Registers> {
     Ok(registers)
 }
 
+/// Whether the tracee has entered its system call as a 64-bit call. After `int 0x80` the same number means another call.
+pub(crate) fn is_in_native_call(tid: i32) -> io::Result<bool> {
+    const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
+    // The architecture is the second word of `struct ptrace_syscall_info`. The kernel writes no more than it is asked for.
+    let mut words = [0_u32; 2];
+    request(
+        libc::PTRACE_GET_SYSCALL_INFO,
+        tid,
+        size_of_val(&words),
+        ptr::from_mut(&mut words).expose_provenance(),
+    )?;
+    Ok(words[1] == AUDIT_ARCH_X86_64)
+}
+
 /// Sets the tracee's registers.
 pub(crate) fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     request(libc::PTRACE_SETREGS, tid, 0, ptr::from_ref(registers).expose_provenance())
