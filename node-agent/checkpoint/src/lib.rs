@@ -8,6 +8,7 @@
 //! - [`dump()`]: a running container becomes a directory of images; held until its fate is decided
 //! - [`dump_together`]: several containers are dumped in one freeze
 //! - [`restore()`]: a directory of images becomes a container, a child of the caller
+//! - [`guard`]: images get no more than this node grants
 //! - [`inject`]: calls made by another process on our behalf
 //! - [`preflight`]: what would make a dump fail, found beforehand
 //! - [`ranges`], [`pages`]: sets of pages, and a store of their contents on their way
@@ -26,6 +27,7 @@ pub mod dump;
 mod error;
 pub mod files;
 pub mod freezer;
+pub mod guard;
 pub mod inject;
 pub mod locks;
 pub mod manifest;

@@ -16,6 +16,7 @@
 //! CRIU itself starts in a cgroup namespace whose root is the container's cgroup, and the container inherits that
 //! namespace. But CRIU stays in the caller's cgroups, so that the container's limits and freezer don't concern it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -30,12 +31,14 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::criu::image::{ImageError, forget_parent_death};
+use crate::criu::jail::{self, open_alone};
 use crate::criu::join::Joining;
 use crate::criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
 use crate::criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
 use crate::criu::{Criu, QuickBreakpoints, QuickMoves, Session};
 use crate::dump::{LogLevel, PATIENCE, refusal};
 use crate::freezer::Freezer;
+use crate::guard::{self, Grant, GuardError, Tightened};
 use crate::inject::{InjectError, visit};
 use crate::locks::{self, HeldLock, LockError};
 use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
@@ -53,12 +56,15 @@ pub struct RestoreSpec {
     /// The directory for CRIU's log.
     pub logs: PathBuf,
     /// The mount point that becomes the container's root. It must be mounted like the root of the dumped container, in the
-    /// caller's mount namespace.
+    /// caller's mount namespace. CRIU sees the directory above it, too.
     pub root: PathBuf,
     /// The mounts that the dumped container had from outside.
     pub mounts: Vec<MountSource>,
     /// The container's cgroups, one directory for each hierarchy.
     pub cgroups: Vec<PathBuf>,
+    /// What the container may have. Images that ask for more are refused. `None` believes the images, which is safe only
+    /// for images that have never left this machine.
+    pub grant: Option<Grant>,
     /// How much CRIU logs.
     pub log_level: LogLevel,
     /// What happens to TCP connections that were open.
@@ -108,12 +114,14 @@ pub struct Prepared {
 }
 
 /// A restored container, which runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
     /// The process id of its init, which is a child of the caller.
     pub init: i32,
     /// How long each part took.
     pub phases: RestorePhases,
+    /// The restrictions of this node that the container lacked before.
+    pub tightened: BTreeSet<Tightened>,
 }
 
 /// How long each part of a restore took.
@@ -151,6 +159,9 @@ pub enum RestoreError {
     /// CRIU's list of file locks can't be read.
     #[error("find out which files the container had locked")]
     Locks(#[from] LockError),
+    /// The images ask for more than the container may have.
+    #[error("this node refuses the task's images")]
+    Guard(#[from] GuardError),
     /// CRIU's images can't be changed as needed.
     #[error("prepare the images")]
     Image(#[from] ImageError),
@@ -197,8 +208,10 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepa
         inherit.push(own.into());
     }
     let place = Place { cgroups: spec.cgroups.clone(), inherit, ..Place::default() };
-    let session =
-        criu.start(place).map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
+    let shown = jail::of_container(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
+    let session = criu
+        .start_jailed(place, &shown)
+        .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
     Ok(Prepared { spec, session, _breakpoints: QuickBreakpoints::begin(), stdio: numbers, pids, main: None })
 }
 
@@ -241,8 +254,12 @@ impl Prepared {
     pub fn run(mut self, hook: &mut dyn FnMut(Notification) -> Answer) -> Result<Restored, RestoreError> {
         let manifest = Manifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
-        forget_parent_death(&self.spec.images)?;
         let locks = locks::of_checkpoint(manifest.locks, &self.spec.images)?;
+        let admitted = self.spec.grant.as_ref().map(|grant| guard::admit(&self.spec, grant, &locks));
+        let tightened = admitted.transpose()?.unwrap_or_default();
+        forget_parent_death(&self.spec.images)?;
+        let open =
+            |dir: &Path| open_alone(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause });
         let images = open(&self.spec.images)?;
         let logs = open(&self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
@@ -273,7 +290,7 @@ impl Prepared {
         match result {
             Ok(response) => {
                 let init = response.restore.map_or(-1, |restore| restore.pid);
-                Ok(Restored { init, phases })
+                Ok(Restored { init, phases, tightened })
             }
             Err(_) if run.is_released => Ok(Restored { init: init.unwrap_or(-1), phases }),
             Err(cause) => {

@@ -13,6 +13,8 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::write;
 
+use crate::criu::jail::Jail;
+
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod bpf;
 #[cfg(target_arch = "x86_64")]
@@ -45,6 +47,8 @@ pub(crate) struct ChildSetup {
     pub(crate) cgroups: Option<CgroupVisit>,
     /// The mounts that the child makes in a mount namespace of its own. If there are none, it stays in its parent's.
     pub(crate) mounts: Vec<ChildMount>,
+    /// The root that the child gets, in a mount namespace of its own.
+    pub(crate) jail: Option<Jail>,
 }
 
 /// A visit to other cgroups. The child makes a cgroup namespace there, whose roots are these cgroups.
@@ -84,10 +88,11 @@ impl ChildSetup {
             enter(&cgroups.back)?;
             made?;
         }
-        if !self.mounts.is_empty() {
+        if !self.mounts.is_empty() || self.jail.is_some() {
             unshare(CloneFlags::CLONE_NEWNS)?;
             mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
             self.mounts.iter().try_for_each(ChildMount::perform)?;
+            self.jail.iter().try_for_each(Jail::enter)?;
         }
         Ok(())
     }

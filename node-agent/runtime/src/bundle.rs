@@ -115,7 +115,8 @@ impl IdMap {
     }
 
     /// The lines of `uid_map` (user_namespaces(7)): the first id in the container, the first on the node, and how many.
-    pub(crate) fn extents(&self) -> Vec<[u32; 3]> {
+    #[must_use]
+    pub fn extents(&self) -> Vec<[u32; 3]> {
         let high = self.high.iter().take_while(|id| **id != 0).zip(Self::DISPLACED..);
         let Some(rest) = high.clone().last().map(|(_, place)| place + 1) else {
             return vec![[0, self.base, self.size]];

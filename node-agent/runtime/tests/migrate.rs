@@ -1,5 +1,6 @@
 //! A container leaves one node and goes on at another, with the real CRIU.
 
+mod forged;
 #[path = "../../checkpoint/tests/memory/mod.rs"]
 mod memory;
 mod node;

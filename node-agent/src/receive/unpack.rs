@@ -4,13 +4,13 @@ use super::budget::most_bytes;
 use crate::failpoint;
 use crate::instance::{
     Home, Member, dump_dir, dump_room, fresh_dir, live, log_dir, members, previous_log_dir, remove_file,
-    trees, upper_dir, volumes,
+    runtime_id, trees, upper_dir, volumes,
 };
 use crate::machine::Machine;
 use crate::transfer::{Archive, Note, Reader};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::criu::image::use_ids;
-use container_checkpoint::files::Target as Tree;
+use container_checkpoint::files::{Allowed, Purpose, Target as Tree};
 use container_checkpoint::preflight::Needs;
 use container_runtime::Backing;
 use dray_model::assignment::VolumeAssignment;
@@ -94,11 +94,32 @@ pub(crate) fn take(
 fn open(machine: &Machine, coming: &Coming, id: &Member, archive: &Archive) -> Result<Files> {
     let Archive::Blocks(name) = archive else {
         let root = root(machine, coming, id, archive)?;
-        return Ok(Files::Tree(Tree::open(&root)?.limited(most(machine, &coming.needs, archive)?)));
+        let tree = Tree::open(&root)?.only(allowed(machine, coming.who, id, archive)?);
+        return Ok(Files::Tree(tree.limited(most(machine, &coming.needs, archive)?)));
     };
     let (home, size_bytes) = volume(machine, coming, name)?;
     remove_file(&home.arriving())?;
     Ok(Files::Blocks(container_volume::Target::open(&home.arriving(), size_bytes)?))
+}
+
+/// What an archive may have.
+fn allowed(machine: &Machine, who: Who, id: &Member, archive: &Archive) -> Result<Allowed> {
+    let on_source = (who.had_ids.map_or_else(|| machine.root_id(who.ip), Ok)?, IDS);
+    let (purpose, owners) = match archive {
+        Archive::Files => {
+            let map = machine.runtime.id_map(&runtime_id(id)).context("the container isn't prepared")?;
+            let mapped = map.extents().into_iter().map(|[first, _, count]| (first, count));
+            (Purpose::Layer, mapped.chain([(0, IDS)]).collect())
+        }
+        Archive::Tmpfs(_) => (Purpose::Data, vec![on_source]),
+        // A volume outlives images, and keeps the files of their users. Its mount translates all ids.
+        Archive::Volume(_) | Archive::Blocks(_) => (Purpose::Data, vec![(0, u32::MAX)]),
+        Archive::Note | Archive::Checkpoint | Archive::Log | Archive::PreviousLog | Archive::Of(..) => {
+            (Purpose::Records, vec![(0, 1)])
+        }
+    };
+    let range = |(first, count): (u32, u32)| first..first.saturating_add(count);
+    Ok(Allowed { purpose, owners: owners.into_iter().map(range).collect() })
 }
 
 /// A volume that arrives here, and its size. An error if the task has none of that name.

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::statfs;
 use thiserror::Error;
 
+use super::jail::{Jail, Shown};
 use super::launch::feature_check;
 use super::session::{Place, Session, SessionError};
 use crate::sys::ChildMount;
@@ -80,6 +81,15 @@ impl KernelCache {
         let covered = OpenOptions::new().append(true).create(true).mode(0o600).open(LOOKED_FOR);
         covered.map_err(|cause| CacheError::Keep { path: PathBuf::from(LOOKED_FOR), cause })?;
         Ok(Self::Bound(kept))
+    }
+
+    /// Lets a CRIU with a root of its own read the cache, if there is one.
+    pub(super) fn show_in(&self, jail: &mut Jail) -> io::Result<()> {
+        let file = match self {
+            Self::Own => Path::new(LOOKED_FOR),
+            Self::Bound(kept) => kept,
+        };
+        if file.exists() { jail.show(file, Path::new(LOOKED_FOR), Shown::ReadOnly) } else { Ok(()) }
     }
 
     /// The mount that the start of a CRIU needs.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 use super::cache::{CacheError, KernelCache};
+use super::jail::{Jail, Shown};
 use super::rpc::{Features, Kind, Request};
 use super::session::{Place, Session, SessionError};
 
@@ -129,6 +130,24 @@ impl Criu {
     pub fn start(&self, place: Place) -> Result<Session, SessionError> {
         let mut setup = place.setup()?;
         setup.mounts.extend(self.cache.mount());
+        Session::start(&self.program, setup)
+    }
+
+    /// Starts CRIU in `place`, with a root of its own. Of the node's data it sees only the paths in `shown`.
+    pub(crate) fn start_jailed(
+        &self,
+        place: Place,
+        shown: &[(&Path, Shown)],
+    ) -> Result<Session, SessionError> {
+        let failed = |cause| SessionError::Start { program: self.program.clone(), cause };
+        let mut jail = Jail::around(&self.program).map_err(failed)?;
+        self.cache.show_in(&mut jail).map_err(failed)?;
+        for &(path, how) in shown {
+            jail.show(path, path, how)
+                .map_err(|cause| SessionError::Place { path: path.to_owned(), cause })?;
+        }
+        let mut setup = place.setup()?;
+        setup.jail = Some(jail);
         Session::start(&self.program, setup)
     }
 

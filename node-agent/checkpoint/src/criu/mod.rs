@@ -5,6 +5,7 @@
 mod breakpoints;
 pub mod cache;
 pub mod image;
+pub(crate) mod jail;
 pub(crate) mod join;
 pub mod launch;
 pub mod log;

@@ -191,7 +191,7 @@ impl Place {
     pub(super) fn setup(self) -> Result<ChildSetup, SessionError> {
         let network = self.network.map(|path| open(&path, OFlags::RDONLY)).transpose()?;
         let cgroups = if self.cgroups.is_empty() { None } else { Some(visit(&self.cgroups)?) };
-        Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts })
+        Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts, jail: None })
     }
 }
 

@@ -12,14 +12,21 @@ use super::frame;
 use super::record::Attribute;
 
 /// Attributes that mean nothing on another machine: what an overlay notes about its layers
-/// (Documentation/filesystems/overlayfs.rst), and labels, which belong to the machine's policy.
-const LOCAL: [&[u8]; 6] = [
+/// (Documentation/filesystems/overlayfs.rst), labels, which belong to the machine's policy, and what XFS and btrfs add.
+const LOCAL: [&[u8]; 13] = [
     b"trusted.overlay.origin",
     b"trusted.overlay.impure",
     b"trusted.overlay.nlink",
     b"trusted.overlay.upper",
     b"trusted.overlay.uuid",
+    b"trusted.overlay.protattr",
     b"security.selinux",
+    b"security.SMACK64",
+    b"security.ima",
+    b"security.evm",
+    b"trusted.SGI_ACL_FILE",
+    b"trusted.SGI_ACL_DEFAULT",
+    b"btrfs.compression",
 ];
 
 /// The longest list of names, and the longest value (xattr(7)).
@@ -56,10 +63,14 @@ pub(super) fn write(directory: &OwnedFd, name: &OsStr, wanted: &[Attribute]) -> 
             lremovexattr(&entry, name.as_slice())?;
         }
     }
-    for attribute in wanted {
+    for attribute in wanted.iter().filter(|attribute| !is_local(&attribute.name)) {
         lsetxattr(&entry, attribute.name.as_slice(), &attribute.value, XattrFlags::empty())?;
     }
     Ok(())
+}
+
+pub(super) fn is_local(name: &[u8]) -> bool {
+    LOCAL.contains(&name)
 }
 
 fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
@@ -69,7 +80,7 @@ fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
         Err(Errno::NOTSUP) => return Ok(Vec::new()),
         Err(cause) => return Err(cause),
     }
-    let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !LOCAL.contains(name));
+    let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_local(name));
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::frame::FrameWriter;
 use super::record::{Attribute, Block, End, Entry, FORMAT, Hole, Kind, Record, Remove, Start};
-use super::{ApplyError, Target};
+use super::{Allowed, ApplyError, Purpose, Target};
 
 /// The length of blocks in a file.
 const BLOCK: u32 = 16 << 10;
@@ -79,6 +79,44 @@ fn nothing_goes_through_a_symlink() {
     // A symlink within the tree is no way either: it could be made to point elsewhere later.
     let within = vec![entry(Kind::Directory, "dir"), link_to(Kind::Symlink, "way", "dir")];
     check_entries([within, vec![entry(Kind::File, "way/file")]].concat(), "enter way");
+}
+
+#[test]
+fn only_what_a_container_can_make_is_made() {
+    use Purpose::{Data, Layer, Records};
+    let device = |kind, major| Entry { major, ..entry(kind, "x") };
+    let with = |kind, name: &str, value: &str| Entry {
+        attributes: vec![Attribute { name: name.into(), value: value.into() }],
+        ..entry(kind, "x")
+    };
+    for (purpose, entry, is_made) in [
+        (Layer, device(Kind::CharacterDevice, 0), true),
+        (Layer, device(Kind::CharacterDevice, 1), false),
+        (Layer, device(Kind::BlockDevice, 8), false),
+        (Layer, with(Kind::Directory, "trusted.overlay.opaque", "y"), true),
+        (Layer, with(Kind::Directory, "trusted.overlay.redirect", "/old"), true),
+        (Layer, with(Kind::Directory, "trusted.overlay.redirect", "/../old"), false),
+        (Layer, with(Kind::File, "trusted.overlay.redirect", "/old"), false),
+        (Layer, with(Kind::File, "trusted.overlay.metacopy", ""), false),
+        (Data, with(Kind::Directory, "trusted.overlay.opaque", "y"), false),
+        (Data, with(Kind::Directory, "user.note", "y"), true),
+        (Data, Entry { uid: 70_000, ..entry(Kind::File, "x") }, true),
+        (Data, Entry { uid: 100, ..entry(Kind::File, "x") }, false),
+        (Data, Entry { gid: 100, ..entry(Kind::File, "x") }, false),
+        (Records, entry(Kind::File, "x"), true),
+        (Records, Entry { mode: 0o4755, ..entry(Kind::File, "x") }, false),
+        (Records, with(Kind::File, "security.capability", ""), false),
+        (Records, link_to(Kind::Symlink, "x", "/etc/passwd"), false),
+    ] {
+        let home = TempDir::new().unwrap();
+        let mut target = Target::open(home.path())
+            .unwrap()
+            .only(Allowed { purpose, owners: vec![0..100, 70_000..70_001] });
+        // The stream has no end, so it always fails.
+        let error = target.apply(after_root(vec![entry.clone()]).as_slice()).unwrap_err();
+        assert_eq!(matches!(error, ApplyError::Forbidden { .. }), !is_made, "{entry:?}: {error}");
+        assert_eq!(home.path().join("x").symlink_metadata().is_ok(), is_made, "{entry:?}");
+    }
 }
 
 #[test]

@@ -15,6 +15,7 @@
 //! [record]. At the end stands a digest over all lengths and checksums, so that a missing, repeated or reordered
 //! frame is noticed too. That guards against accidents; against attackers there is mutual TLS below.
 
+mod allowed;
 mod arrival;
 mod attributes;
 mod blocks;
@@ -34,6 +35,7 @@ mod tree;
 
 use std::time::Duration;
 
+pub use allowed::{Allowed, Purpose};
 pub use frame::FrameError;
 pub use record::{DecodeError, InvalidPath};
 pub use source::{SendError, Source, State};

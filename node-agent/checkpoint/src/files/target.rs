@@ -13,10 +13,12 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use super::Summary;
+use super::allowed::Allowed;
 use super::arrival::Arrival;
 use super::frame::{FrameError, FrameReader};
 use super::record::{DecodeError, FORMAT, InvalidPath, Record, Start};
 use super::root::{Root, names};
+use super::scan::path_of;
 use super::tree::{NAMES_MAX, PATHS_BYTES_MAX, Tree};
 
 /// A round could not be taken. What is there is of no use then; remove it.
@@ -54,6 +56,14 @@ pub enum ApplyError {
     /// A path may not be used.
     #[error(transparent)]
     Path(#[from] InvalidPath),
+    /// The tree has an entry that it may not have.
+    #[error("this node refuses {path:?}: it {objection}")]
+    Forbidden {
+        /// The entry.
+        path: PathBuf,
+        /// What is wrong with the entry.
+        objection: String,
+    },
     /// The directory isn't empty.
     #[error("{path} is not empty")]
     NotEmpty {
@@ -93,6 +103,7 @@ pub struct Target {
     rounds: u32,
     spent: bool,
     most_bytes: u64,
+    allowed: Option<Allowed>,
 }
 
 impl Target {
@@ -106,13 +117,19 @@ impl Target {
         if names(root.fd()).map_err(failed("list"))?.next().is_some() {
             return Err(ApplyError::NotEmpty { path: path.to_owned() });
         }
-        Ok(Self { root, tree: Tree::default(), rounds: 0, spent: false, most_bytes: u64::MAX })
+        Ok(Self { root, tree: Tree::default(), rounds: 0, spent: false, most_bytes: u64::MAX, allowed: None })
     }
 
     /// The same, for files that occupy no more than that.
     #[must_use]
     pub fn limited(self, most_bytes: u64) -> Self {
         Self { most_bytes, ..self }
+    }
+
+    /// Refuses all entries but the allowed ones. Every tree that comes from outside of this node needs this.
+    #[must_use]
+    pub fn only(self, allowed: Allowed) -> Self {
+        Self { allowed: Some(allowed), ..self }
     }
 
     /// Takes one round.
@@ -132,7 +149,13 @@ impl Target {
             if end.is_some() {
                 return disorder("it goes on after its end");
             }
-            end = arrival.record(Record::decode(payload)?)?;
+            let record = Record::decode(payload)?;
+            if let (Record::Entry(entry), Some(allowed)) = (&record, &self.allowed)
+                && let Some(objection) = allowed.objection(entry)
+            {
+                return Err(ApplyError::Forbidden { path: path_of(&entry.path), objection });
+            }
+            end = arrival.record(record)?;
         }
         let Some(end) = end else { return disorder("it has no end") };
         let summary = arrival.summary();

@@ -207,6 +207,12 @@ impl Runtime {
         &self.program
     }
 
+    /// The ids of a container that has been created or prepared.
+    #[must_use]
+    pub fn id_map(&self, instance: &InstanceId) -> Option<crate::IdMap> {
+        read_bundle(&self.instance_dir(instance))?.idmap
+    }
+
     fn launch(&self, bundle: &Bundle, request: &Request) -> Result<Container, CreateError> {
         let (dir, run_dir) = (self.instance_dir(&bundle.instance), self.instance_run_dir(&bundle.instance));
         if dir.join(SPEC_FILE).exists() {

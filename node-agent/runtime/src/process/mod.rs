@@ -197,7 +197,7 @@ fn enter_directory(path: &str) -> io::Result<()> {
 }
 
 /// The set the specification names.
-fn capability_set(set: Option<&oci_spec::runtime::Capabilities>) -> CapsHashSet {
+pub(crate) fn capability_set(set: Option<&oci_spec::runtime::Capabilities>) -> CapsHashSet {
     let name =
         |capability: &oci_spec::runtime::Capability| format!("CAP_{capability}").parse::<Capability>().ok();
     set.into_iter().flatten().filter_map(name).collect()

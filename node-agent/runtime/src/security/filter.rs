@@ -45,6 +45,14 @@ impl SeccompFilters {
         Ok(Self { programs: compiled.into_values().collect() })
     }
 
+    /// Each filter as the bytes of its `struct sock_filter`s.
+    pub(crate) fn to_bytes(&self) -> Vec<Vec<u8>> {
+        let bytes = |step: &seccompiler::sock_filter| {
+            step.code.to_ne_bytes().into_iter().chain([step.jt, step.jf]).chain(step.k.to_ne_bytes())
+        };
+        self.programs.iter().map(|program| program.iter().flat_map(bytes).collect()).collect()
+    }
+
     /// Installs them for this process and its children, for ever.
     pub(crate) fn install(&self) -> Result<(), SeccompError> {
         self.programs

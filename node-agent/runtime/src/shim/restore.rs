@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use container_checkpoint::criu::{Answer, Event as CriuEvent, Notification, Refused};
-use container_checkpoint::restore::{Prepared, RestoreError, die_with_parent, prepare};
+use container_checkpoint::restore::{Prepared, die_with_parent, prepare};
 use container_checkpoint::{Criu, MountSource, RestoreSpec};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::CWD;
@@ -68,7 +68,7 @@ impl Shim {
         let root = make_shared_root(&self.run_dir).map_err(refused)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_volumes(&root, volumes).map_err(refused)?);
-        let criu = start_criu(order, &root, &externals, &self.bundle, &ends).map_err(refused)?;
+        let criu = start_criu(order, &root, &externals, &self.bundle, &ends)?;
         self.prepared = Some(Restore { criu, root });
         self.state.externals = externals;
         self.state.phase = Phase::Prepared;
@@ -120,7 +120,13 @@ impl Shim {
         });
         self.restoring = None;
         match restored {
-            Ok(restored) => self.restored(restored.init),
+            Ok(restored) => {
+                self.restored(restored.init);
+                restored
+                    .tightened
+                    .iter()
+                    .for_each(|change| complain("restrict the restored container", change));
+            }
             Err(message) => self.restore_failed(message),
         }
     }
@@ -244,7 +250,7 @@ fn start_criu(
     externals: &[External],
     bundle: &crate::bundle::Bundle,
     ends: &ContainerEnds,
-) -> Result<Prepared, RestoreError> {
+) -> Result<Prepared, Refusal> {
     let mut criu = Criu::at(order.criu.clone());
     if let Err(error) = criu.warm() {
         complain("cache what CRIU knows of the kernel", &error);
@@ -259,6 +265,7 @@ fn start_criu(
         mounts: externals.iter().filter_map(mount).collect(),
         shares: bundle.role.shares(),
         cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
+        grant: Some(crate::security::grant(bundle).map_err(refused)?),
         log_level: order.log_level,
         connections: order.connections,
         verify: order.verify,
@@ -268,6 +275,7 @@ fn start_criu(
         spec,
         [ends.stdin.as_ref().map(AsFd::as_fd), Some(ends.stdout.as_fd()), Some(ends.stderr.as_fd())],
     )
+    .map_err(refused)
 }
 
 /// CRIU's child enters the container's user namespace before it opens the mounts staged below `run_dir`.

@@ -1,0 +1,54 @@
+//! What a bundle grants to its container, in the form in which the images of a restore are checked against it.
+
+use std::path::PathBuf;
+
+use container_checkpoint::guard::{Grant, KernelMount};
+use oci_spec::runtime::{PosixRlimit, PosixRlimitType};
+use thiserror::Error;
+
+use super::{SeccompError, SeccompFilters};
+use crate::bundle::Bundle;
+use crate::mounts::{MountKind, MountPlan, MountPlanError, plan_mounts};
+use crate::process::capability_set;
+
+/// The bundle asks for something that no container can get.
+#[derive(Debug, Error)]
+pub(crate) enum GrantError {
+    #[error(transparent)]
+    Seccomp(#[from] SeccompError),
+    #[error(transparent)]
+    Mounts(#[from] MountPlanError),
+}
+
+/// What the container would get if it were started on this node.
+pub(crate) fn grant(bundle: &Bundle) -> Result<Grant, GrantError> {
+    let spec = &bundle.spec;
+    let (process, linux) = (spec.process().clone().unwrap_or_default(), spec.linux().as_ref());
+    let bounding = capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
+    let filters =
+        linux.and_then(|linux| linux.seccomp().as_ref()).map(SeccompFilters::compile).transpose()?;
+    let open_files =
+        process.rlimits().iter().flatten().find(|limit| limit.typ() == PosixRlimitType::RlimitNofile);
+    let mounts = plan_mounts(spec.mounts().as_deref().unwrap_or_default())?;
+    Ok(Grant {
+        ids: bundle.idmap.map(|map| map.extents()).unwrap_or_default(),
+        capabilities: bounding.iter().map(caps::Capability::bitmask).sum(),
+        no_new_privileges: process.no_new_privileges() == Some(true),
+        filters: filters.unwrap_or_default().to_bytes(),
+        open_files: open_files.map_or(u64::MAX, PosixRlimit::hard),
+        read_only_root: spec.root().as_ref().is_some_and(|root| root.readonly() == Some(true)),
+        kernel_mounts: mounts.into_iter().filter_map(kernel_mount).collect(),
+        read_only_paths: existing(linux.and_then(|linux| linux.readonly_paths().as_ref())).collect(),
+        masked_paths: existing(linux.and_then(|linux| linux.masked_paths().as_ref())).collect(),
+    })
+}
+
+fn kernel_mount(plan: MountPlan) -> Option<(PathBuf, KernelMount)> {
+    let MountKind::Kernel(fs) = plan.kind else { return None };
+    Some((plan.destination, KernelMount { kind: fs.name().to_owned(), attributes: plan.attributes }))
+}
+
+/// Those paths in `/proc` and `/sys` that this node's kernel has.
+fn existing(paths: Option<&Vec<String>>) -> impl Iterator<Item = PathBuf> {
+    paths.into_iter().flatten().map(PathBuf::from).filter(|path| path.exists())
+}

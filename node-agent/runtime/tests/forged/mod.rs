@@ -1,0 +1,243 @@
+//! Real dumps that a hostile source has changed, and containers that lack restrictions of the target.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use container_checkpoint::guard::wire::{self, Message};
+use container_runtime::{Bundle, Event, Hook, IdMap, Overrides};
+use nix::sys::stat::stat;
+
+use crate::node::{BASE, Node, PATIENCE, eventually, sh};
+use crate::{COUNTER, Checkpoint, copy, count, prepare, restore_until, take};
+
+/// What the refusal must say, and the change to the directory of the images.
+type Forgery = (&'static str, fn(&Path));
+
+/// The first image whose name begins like this.
+fn image(dir: &Path, name: &str) -> PathBuf {
+    let all = fs::read_dir(dir).expect("images").flatten();
+    all.filter(|file| file.file_name().to_string_lossy().starts_with(name))
+        .map(|file| file.path())
+        .min()
+        .expect(name)
+}
+
+fn edit_entries(dir: &Path, name: &str, change: impl FnOnce(&mut Vec<Message<'_>>)) {
+    let path = image(dir, name);
+    let bytes = fs::read(&path).expect("read");
+    let (magic, body) = bytes.split_at(if name == "inventory" { 4 } else { 8 });
+    let mut entries = wire::entries(body).collect::<Result<_, _>>().expect("entries");
+    change(&mut entries);
+    fs::write(path, [magic, &wire::body(&entries)].concat()).expect("write");
+}
+
+/// Changes all messages that these fields lead to. The numbers are those of CRIU's `.proto` files.
+fn edit(dir: &Path, name: &str, way: &[u32], change: impl Fn(&mut Message<'_>)) {
+    edit_entries(dir, name, |entries| entries.iter_mut().for_each(|entry| descend(entry, way, &change)));
+}
+
+fn descend(message: &mut Message<'_>, way: &[u32], change: &dyn Fn(&mut Message<'_>)) {
+    let Some((field, rest)) = way.split_first() else { return change(message) };
+    let changed = message.messages(*field).flatten().map(|mut inner| {
+        descend(&mut inner, rest, change);
+        inner.encode()
+    });
+    let changed: Vec<_> = changed.collect();
+    message.set_bytes(*field, changed);
+}
+
+fn set(dir: &Path, name: &str, way: &[u32], number: u32) {
+    let (field, way) = way.split_last().expect("a field");
+    edit(dir, name, way, |message| message.set_numbers(*field, [number]));
+}
+
+fn edit_mount(dir: &Path, point: &str, change: impl Fn(&mut Message<'_>)) {
+    edit_entries(dir, "mountpoints", |all| {
+        change(all.iter_mut().find(|one| one.path(7) == Ok(point.as_ref())).expect(point))
+    });
+}
+
+fn rename_files(dir: &Path, path: &str) {
+    edit(dir, "files", &[3], |file| file.set_bytes(6, [path]));
+}
+
+fn share_with_node(dir: &Path, namespace: u32) {
+    set(dir, "inventory", &[3, namespace], 99);
+    set(dir, "ids-1.", &[namespace], 99);
+}
+
+fn add_extent(maps: &mut Message<'_>) {
+    let ours = maps.messages(1).flatten().map(|extent| extent.encode());
+    // The container's id 65536 is the node's root.
+    let all: Vec<_> = ours.chain([b"\x08\x80\x80\x04\x10\x00\x18\x01".to_vec()]).collect();
+    maps.set_bytes(1, all);
+}
+
+fn add_lock(dir: &Path) {
+    use container_checkpoint::locks::{Access, HeldLock, Kind, Lock};
+    let mut manifest = container_checkpoint::manifest::Manifest::read(dir).expect("read");
+    let lock = Lock { kind: Kind::Posix, access: Access::Read, start: 0, last: Some(u64::MAX) };
+    manifest.locks.push(HeldLock { process: 1, fd: 1, lock });
+    manifest.write(dir).expect("write");
+}
+
+const FORGERIES: &[Forgery] = &[
+    (".img is missing", |dir| fs::remove_file(image(dir, "userns")).expect("remove")),
+    ("other user or group ids", |dir| edit(dir, "userns", &[], add_extent)),
+    ("other user or group ids", |dir| {
+        set(dir, "userns", &[2, 2], 0);
+        set(dir, "userns", &[2, 3], u32::MAX);
+    }),
+    ("no user namespace of its own", |dir| share_with_node(dir, 10)),
+    ("no network namespace of its own", |dir| share_with_node(dir, 6)),
+    ("no mount namespace of its own", |dir| share_with_node(dir, 9)),
+    ("process 2 isn't in the container's mount namespace", |dir| set(dir, "ids-2.", &[9], 99)),
+    ("other options than Dray's", |dir| set(dir, "inventory", &[11], 0)),
+    ("process 2 has capability 21", |dir| set(dir, "core-2.", &[5, 10, 12], 1 << 21)),
+    ("id 65536", |dir| set(dir, "core-1.", &[5, 10, 3], 65536)),
+    ("could gain new privileges", |dir| set(dir, "core-1.", &[5, 10, 18], 0)),
+    ("may open 1000000 files", |dir| set(dir, "core-1.", &[3, 8, 1, 2], 1_000_000)),
+    ("has no seccomp filter", |dir| set(dir, "core-2.", &[5, 11], 0)),
+    ("earlier format", |dir| set(dir, "core-1.", &[3, 11], 0)),
+    ("chain of seccomp filters is broken", |dir| set(dir, "seccomp", &[1, 2], 0)),
+    ("unknown kind of image", |dir| fs::write(dir.join("iptables-9.img"), "").expect("write")),
+    ("unknown kind of image", |dir| fs::write(dir.join("creds-1.img"), "").expect("write")),
+    ("no mount at \"/tmp\"", |dir| edit_mount(dir, "/sys", |mount| mount.set_bytes(7, ["/tmp"]))),
+    ("\"/proc/sys\" lacks ro", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(5, [0]))),
+    ("\"/\" lacks ro", |dir| edit_mount(dir, "/", |mount| mount.set_numbers(5, [0]))),
+    ("\"/proc\" has options", |dir| edit_mount(dir, "/proc", |mount| mount.set_numbers(17, [4096]))),
+    ("\"/dev/mqueue\" isn't the one", |dir| {
+        edit_mount(dir, "/dev/mqueue", |mount| mount.set_numbers(1, [1]))
+    }),
+    ("\"/dev/shm\" isn't the one", |dir| {
+        edit_mount(dir, "/dev/shm", |mount| mount.set_bytes(18, ["mount-dev"]))
+    }),
+    ("tree of mounts", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(4, [1]))),
+    ("symbolic link", |dir| rename_files(dir, "/proc/self/fd/60")),
+    ("no plain path", |dir| rename_files(dir, "/../etc")),
+    ("descriptor of this node", |dir| rename_files(dir, "/shared-pids")),
+    ("kind of file (15)", |dir| set(dir, "files", &[1], 15)),
+    ("raw socket", |dir| set(dir, "files", &[1], 10)),
+    ("file lock that can't exist", add_lock),
+];
+
+/// Why a restore fails before CRIU has got its request.
+fn refusal(node: &Node, from: &Bundle, checkpoint: &Checkpoint) -> String {
+    let to = node.script("count-0@2", COUNTER);
+    let container = prepare(node, from, &to, checkpoint);
+    let mut events = container.events().expect("events");
+    container.restore().expect("restore");
+    let message = loop {
+        match events.next_within(PATIENCE).expect("in time").expect("a living shim") {
+            Event::RestoreFailed { message } => break message,
+            Event::State { .. } => {}
+            other => panic!("{other:?} instead of a refusal"),
+        }
+    };
+    assert!(!checkpoint.dir.path().join("restore.log").exists(), "CRIU has begun: {message}");
+    node.runtime.delete(&to.instance).expect("delete");
+    message
+}
+
+/// Restores a container, and lets it run. Returns its init.
+fn resume(
+    node: &Node,
+    from: &Bundle,
+    to: &Bundle,
+    checkpoint: &Checkpoint,
+) -> (container_runtime::Container, i32) {
+    let (container, _events) = restore_until(node, from, to, checkpoint, Hook::PostRestore);
+    container.answer(Hook::PostRestore, true).expect("answer");
+    eventually("it goes on", || node.log(to).len() > 6);
+    let init = container.status().expect("status").init.expect("init").pid;
+    (container, init)
+}
+
+#[test]
+fn forged_images_are_refused_before_criu_reads_them() {
+    let (a, b) = (Node::new(), Node::new());
+    let (first, container) = count(&a, &format!("sleep 1000 & {COUNTER}"));
+    let checkpoint = take(&container, &first);
+    let (images, real) = (checkpoint.images(), checkpoint.dir.path().join("real"));
+    copy(images.clone(), real.clone());
+    for (says, forge) in FORGERIES {
+        eprintln!("expecting: {says}");
+        forge(&images);
+        let message = refusal(&b, &first, &checkpoint);
+        assert!(message.contains(says), "{message}");
+        fs::remove_dir_all(&images).expect("remove");
+        copy(real.clone(), images.clone());
+    }
+    // CRIU would fail if it read this.
+    fs::write(images.join("cgroup.img"), "properties").expect("write");
+    resume(&b, &first, &b.script("count-0@2", COUNTER), &checkpoint);
+}
+
+#[test]
+fn a_container_of_an_earlier_version_moves_and_gets_the_restrictions_of_this_one() {
+    // Without flags, unshare(2) does nothing.
+    const ASKING: &str = "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
+    let (a, b) = (Node::new(), Node::new());
+    let mut from =
+        a.bundle("count-0@1", &Overrides { add_capabilities: vec!["NET_RAW".into()], ..sh(ASKING) });
+    let lax = serde_json::json!({
+        "defaultAction": "SCMP_ACT_ALLOW",
+        "syscalls": [{ "names": ["reboot"], "action": "SCMP_ACT_ERRNO" }],
+    });
+    let linux = from.spec.linux_mut().as_mut().expect("linux");
+    linux
+        .set_seccomp(serde_json::from_value(lax).expect("a profile"))
+        .set_masked_paths(None)
+        .set_readonly_paths(None);
+    let mut container = a.start(&from);
+    eventually("it asks", || a.log(&from).len() > 1);
+    assert_eq!(a.log(&from)[0], "0");
+    for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
+        let to = Bundle { idmap: Some(IdMap::at(BASE).with_high([70_000])), ..node.script(name, ASKING) };
+        let (restored, init) = resume(node, &from, &to, &take(&container, &from));
+        let read = |file: &str| fs::read_to_string(format!("/proc/{init}/{file}")).expect(file);
+        assert_eq!(node.log(&to)[5], "1", "the call is forbidden now");
+        assert!(read("status").contains("Seccomp_filters:\t3\n"), "ours are added once");
+        assert!(read("status").contains("CapBnd:\t00000000800405fb\n"), "{}", read("status"));
+        assert!(read("uid_map").contains(" 70000 ") && read("mountinfo").contains(" /sys /proc/sys ro"));
+        assert_eq!(read("root/proc/interrupts"), "");
+        (from, container) = (to, restored);
+    }
+}
+
+#[test]
+fn a_deleted_file_below_a_link_is_not_made_on_the_node() {
+    let (a, b) = (Node::new(), Node::new());
+    let open_to_all = b.dir.path().join("open");
+    fs::create_dir(&open_to_all).expect("mkdir");
+    fs::set_permissions(&open_to_all, Permissions::from_mode(0o777)).expect("chmod");
+    let changed = || stat(&open_to_all).map(|dir| (dir.st_mtime, dir.st_mtime_nsec)).expect("stat");
+    let before = changed();
+    let script = format!("busybox mkdir /b; exec 9>/b/x; echo content >&9; busybox rm -r /b; {COUNTER}");
+    let (first, container) = count(&a, &script);
+    let checkpoint = take(&container, &first);
+    symlink(&open_to_all, first.upper_dir().join("b")).expect("link");
+    let message = refusal(&b, &first, &checkpoint);
+    assert!(message.contains("\"/b/x\", and that path now leads through a symbolic link"), "{message}");
+
+    // A link that comes after the check ends in CRIU's own root.
+    fs::remove_file(first.upper_dir().join("b")).expect("remove");
+    let second = b.script("count-0@2", COUNTER);
+    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
+    let root = format!("/proc/{}/root", restored.status().expect("status").init.expect("init").pid);
+    let overlay = format!("{root}{}/run/count-0@2/rootfs/root", b.dir.path().display());
+    let overlay = fs::File::open(overlay).expect("the container's root");
+    nix::unistd::setfsgid(BASE.into());
+    nix::unistd::setfsuid(BASE.into());
+    let linked = rustix::fs::symlinkat(&open_to_all, overlay, "b");
+    nix::unistd::setfsuid(0.into());
+    nix::unistd::setfsgid(0.into());
+    linked.expect("link");
+    let sees_accounts = Path::new(&root).join("etc/passwd").exists();
+    let programs = rustix::fs::statvfs(format!("{root}/usr")).expect("/usr").f_flag;
+    restored.answer(Hook::SetupNamespaces, true).expect("answer");
+    events.next_within(PATIENCE).expect("in time");
+    assert_eq!(changed(), before, "something was made on the node");
+    assert!(!sees_accounts && programs.contains(rustix::fs::StatVfsMountFlags::RDONLY));
+}
