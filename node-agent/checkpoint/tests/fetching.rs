@@ -250,7 +250,7 @@ fn forks_share_the_list_of_missing_pages() {
 
 #[test]
 fn a_pager_gives_up_before_it_takes_the_memory_of_the_node() {
-    let (report, peak_mib) = with_scattered_pages("moving children");
+    let (report, peak_mib) = with_scattered_pages("busy children");
     assert!(matches!(&report, Report::Failed { message } if message.contains("too often")), "{report:?}");
     assert!(peak_mib < 512, "{peak_mib} MiB");
 }

@@ -92,6 +92,8 @@ struct Client {
     faults: BTreeSet<u64>,
     /// All missing pages below this address have to be fetched, as far as is known.
     cursor: u64,
+    /// Whether pages have been fetched or moved since the cursor was at the beginning.
+    is_cursor_stale: bool,
     /// Whether another process uses the same pages of the store, because one of them has forked.
     shares: bool,
     /// Whether the process has forked, and there is no descriptor for its child.
@@ -101,7 +103,16 @@ struct Client {
 
 impl Client {
     fn new(uffd: Uffd, space: Space, shares: bool) -> Self {
-        Self { uffd, space, faults: BTreeSet::new(), cursor: 0, shares, stuck: false, gone: false }
+        Self {
+            uffd,
+            space,
+            faults: BTreeSet::new(),
+            cursor: 0,
+            is_cursor_stale: false,
+            shares,
+            stuck: false,
+            gone: false,
+        }
     }
 }
 

@@ -42,8 +42,8 @@ fn play(scenario: &str) {
         "exec" => exec(),
         "ended" => ended_often(),
         "crowd" => crowd(),
-        "idle children" => idle_children(|_| ()),
-        "moving children" => idle_children(|memory| _ = memory.moved(memory.bytes, Some(map(memory.bytes)))),
+        "idle children" => many_children(|_| ()),
+        "busy children" => many_children(drop_here_and_there),
         "exit" => {
             let _memory = Memory::filled(64 * MIB, 1);
             wait(&[]);
@@ -285,11 +285,11 @@ fn crowd() {
     memory.check();
 }
 
-/// The size of the mapping that [`idle_children`] never touches.
+/// The size of the mapping that [`many_children`] never touches.
 pub(crate) const UNTOUCHED_BYTES: usize = 512 * MIB;
 
 /// Has 200 children at the same time, each of which does one thing with a large mapping.
-fn idle_children(act: fn(Memory)) {
+fn many_children(act: fn(Memory)) {
     let memory = Memory { start: map(UNTOUCHED_BYTES), bytes: UNTOUCHED_BYTES, seed: 0, first: 0 };
     let (mut gate, opener) = io::pipe().expect("a pipe");
     wait(&[]);
@@ -307,6 +307,13 @@ fn idle_children(act: fn(Memory)) {
     let children: Vec<i32> = (0..200).map(child).collect();
     drop(opener);
     children.into_iter().for_each(reap);
+}
+
+fn drop_here_and_there(memory: Memory) {
+    for page in (0..memory.bytes / PAGE).step_by(256) {
+        // SAFETY: the pages are ours, and nothing refers to them.
+        unsafe { libc::madvise(memory.part(page, 2).start.cast(), 2 * PAGE, libc::MADV_DONTNEED) };
+    }
 }
 
 /// One thread, all kinds of changes, each followed by a look.

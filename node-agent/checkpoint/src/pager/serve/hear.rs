@@ -49,9 +49,12 @@ impl Server<'_> {
         drop(fds);
         if said == 0 && pause == Pause::Long {
             // No message has come. This is the time to look at everything that is left.
-            self.clients.iter_mut().for_each(|client| client.cursor = 0);
+            for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
+                (client.cursor, client.is_cursor_stale) = (0, false);
+            }
         }
         self.fetched = self.fetcher.listen(&self.store)?;
+        self.clients.iter_mut().for_each(|client| client.is_cursor_stale |= !self.fetched.is_empty());
         ready.into_iter().try_for_each(|at| self.read(at))
     }
 
@@ -74,6 +77,7 @@ impl Server<'_> {
 
     fn hear(&mut self, at: usize, message: Message) {
         let client = &mut self.clients[at];
+        client.is_cursor_stale |= matches!(message, Message::Moved { .. } | Message::Unmapped(_));
         match message {
             Message::Fault { address } => drop(client.faults.insert(address)),
             Message::Removed(span) => client.space.apply(Change::Removed(span)),
@@ -84,8 +88,9 @@ impl Server<'_> {
             Message::Forked(uffd) => {
                 client.shares = true;
                 // The child comes last: most children become another program before their turn comes.
-                let space = client.space.clone();
-                self.clients.push(Client::new(uffd, space, true));
+                let (space, cursor, is_cursor_stale) =
+                    (client.space.clone(), client.cursor, client.is_cursor_stale);
+                self.clients.push(Client { cursor, is_cursor_stale, ..Client::new(uffd, space, true) });
                 if self.clients.len() >= self.many {
                     self.prune();
                 }
