@@ -87,12 +87,12 @@ impl<'a> Images<'a> {
         fs::write(&path, [image.split().0, &wire::body(entries)].concat()).map_err(failed(&path))
     }
 
-    /// Removes the image of the cgroups, and returns what was tightened. The shim makes the cgroups, and tells CRIU to ignore
+    /// Empties the image of the cgroups, and returns what was tightened. The shim makes the cgroups, and tells CRIU to ignore
     /// them. But CRIU would still write the properties in that image, as root, to files that the image names.
-    pub(super) fn finish(self) -> Result<BTreeSet<Tightened>, GuardError> {
+    pub(super) fn finish(mut self) -> Result<BTreeSet<Tightened>, GuardError> {
         if self.has("cgroup") {
-            let path = self.dir.join("cgroup.img");
-            fs::remove_file(&path).map_err(failed(&path))?;
+            let image = self.read("cgroup")?;
+            self.tighten(&image, &[only_set_numbers(&image.first()?)?], [])?;
         }
         Ok(self.tightened)
     }
@@ -112,6 +112,20 @@ impl Image {
     fn split(&self) -> (&[u8], &[u8]) {
         self.bytes.split_at_checked(if self.name == "inventory" { 4 } else { 8 }).unwrap_or_default()
     }
+}
+
+/// Keeps nothing of CRIU's `cgroup.proto` but the numbers of the sets of cgroups. Threads refer to these numbers.
+fn only_set_numbers(cgroups: &Message<'_>) -> Result<Message<'static>, Malformed> {
+    const SETS: u32 = 1;
+    const SET_NUMBER: u32 = 1;
+    let (mut sets, mut emptied) = (Vec::new(), Message::default());
+    for set in cgroups.messages(SETS) {
+        let mut empty = Message::default();
+        empty.set_numbers(SET_NUMBER, [set?.number(SET_NUMBER)?]);
+        sets.push(empty.encode());
+    }
+    emptied.set_bytes(SETS, sets);
+    Ok(emptied)
 }
 
 /// The name of an image without its number.

@@ -59,14 +59,15 @@ pub(super) fn admit(images: &mut Images<'_>, grant: &Grant) -> Result<Vec<Proces
     for entry in images.read("pstree")?.entries() {
         let entry = entry?;
         let (pid, numbers) = (entry.number(TREE_PID)?, entry.numbers(TREE_THREADS)?);
+        let mut threads = Vec::from_iter(admit_thread(images, grant, pid, pid)?);
+        // The list of a zombie's threads has no meaningful number.
+        let numbers = if threads.is_empty() { vec![pid] } else { numbers };
         let is_in_tree = (entry.number(TREE_PARENT)? == 0) == processes.is_empty()
             && numbers.first() == Some(&pid)
             && numbers.iter().all(|number| seen.insert(*number));
         require!(is_in_tree, "process {pid} has no proper place in the tree of processes");
-        let mut threads = Vec::new();
-        for number in numbers {
-            let Some(thread) = admit_thread(images, grant, pid, number)? else { break };
-            threads.push(thread);
+        for number in &numbers[1..] {
+            threads.extend(admit_thread(images, grant, pid, *number)?);
         }
         processes.push(Process { pid, threads });
     }

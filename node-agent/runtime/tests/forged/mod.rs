@@ -169,8 +169,8 @@ fn forged_images_are_refused_before_criu_reads_them() {
         fs::remove_dir_all(&images).expect("remove");
         copy(real.clone(), images.clone());
     }
-    // CRIU would fail if it read this.
-    fs::write(images.join("cgroup.img"), "properties").expect("write");
+    // CRIU would fail if it saw this controller, which has no name.
+    edit(&images, "cgroup", &[], |cgroups| cgroups.set_bytes(2, [""]));
     resume(&b, &first, &b.script("count-0@2", COUNTER), &checkpoint);
 }
 
