@@ -270,6 +270,7 @@ impl Prepared {
             spec: &self.spec,
             reading: Some(Reading::begin(&self.spec.images)),
             expected: None,
+            tightened: &tightened,
             finding: None,
             is_released: false,
             locks: &locks,
@@ -292,7 +293,7 @@ impl Prepared {
                 let init = response.restore.map_or(-1, |restore| restore.pid);
                 Ok(Restored { init, phases, tightened })
             }
-            Err(_) if run.is_released => Ok(Restored { init: init.unwrap_or(-1), phases }),
+            Err(_) if run.is_released => Ok(Restored { init: init.unwrap_or(-1), phases, tightened }),
             Err(cause) => {
                 run.kill_all();
                 kill_orphan(&cause, init);
@@ -384,6 +385,7 @@ struct Run<'a> {
     spec: &'a RestoreSpec,
     reading: Option<Reading>,
     expected: Option<Expected>,
+    tightened: &'a BTreeSet<Tightened>,
     /// Why the verification has failed.
     finding: Option<VerifyError>,
     /// Whether the container has been thawed. It doesn't need CRIU any more then.
@@ -480,7 +482,7 @@ impl Run<'_> {
         let expected =
             self.expected.as_ref().ok_or_else(|| Refused::because("CRIU has left out post-restore"))?;
         expected
-            .verify(&self.spec.cgroups, &self.spec.images)
+            .verify(&self.spec.cgroups, &self.spec.images, self.tightened)
             .map_err(|error| refusal(self.finding.insert(error)))
     }
 

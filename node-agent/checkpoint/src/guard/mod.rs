@@ -30,6 +30,7 @@ use thiserror::Error;
 use crate::locks::HeldLock;
 use crate::restore::RestoreSpec;
 use images::Images;
+pub(crate) use processes::NET_RAW;
 
 /// What this node grants to a container, beside the mounts of its [`RestoreSpec`]. Nothing of it may come from the source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

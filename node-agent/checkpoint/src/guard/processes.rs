@@ -36,7 +36,7 @@ const CREDENTIALS_CAPABILITIES: [u32; 5] = [9, 10, 11, 12, 19];
 const ZOMBIE: u32 = 2;
 
 /// The bit of `CAP_NET_RAW`.
-pub(super) const NET_RAW: u32 = 1 << 13;
+pub(crate) const NET_RAW: u32 = 1 << 13;
 
 /// A process in the images.
 pub(super) struct Process {

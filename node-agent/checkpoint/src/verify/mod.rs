@@ -19,6 +19,7 @@ mod peers;
 mod snapshot;
 mod table;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::freezer::Freezer;
+use crate::guard::Tightened;
 use crate::manifest::StdioPipes;
 use container::{Container, Side};
 use snapshot::{Difference, Snapshot};
@@ -123,7 +125,12 @@ impl Reading {
 impl Expected {
     /// Carries and compares. CRIU must be done with the container, which must be frozen. `scratch` is a directory for a
     /// temporary file.
-    pub(crate) fn verify(&self, cgroups: &[PathBuf], scratch: &Path) -> Result<(), VerifyError> {
+    pub(crate) fn verify(
+        &self,
+        cgroups: &[PathBuf],
+        scratch: &Path,
+        tightened: &BTreeSet<Tightened>,
+    ) -> Result<(), VerifyError> {
         let Self { had, verify, container } = self;
         let mut failures = carry::Failures::new();
         if *verify != Verify::WithoutCarrying {
@@ -134,7 +141,9 @@ impl Expected {
             return Ok(());
         }
         let has = look::all(container).map_err(VerifyError::Look)?;
-        let differences: Vec<_> = had.lacking_in(&has).collect();
+        let is_unwanted =
+            |difference: &Difference<'_>| !tightened.iter().any(|one| difference.is_due_to(one));
+        let differences: Vec<_> = had.lacking_in(&has).filter(is_unwanted).collect();
         if differences.is_empty() {
             Ok(())
         } else {

@@ -12,6 +12,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::Row;
+use crate::guard::{NET_RAW, Tightened};
 
 /// The snapshot's name within the directory of the images. CRIU ignores the file.
 pub(crate) const FILE: &str = "dray-snapshot.json";
@@ -130,6 +131,23 @@ impl Snapshot {
         match fs::read(file) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             encoded => Ok(Self(serde_json::from_slice::<Vec<_>>(&encoded?)?.into_iter().collect())),
+        }
+    }
+}
+
+impl Difference<'_> {
+    /// Whether the guard has caused this difference on purpose.
+    pub(super) fn is_due_to(&self, restriction: &Tightened) -> bool {
+        let numbers = |radix| [Some(self.was), self.is].map(|text| u64::from_str_radix(text?, radix).ok());
+        match restriction {
+            Tightened::Filter => {
+                self.name == "Seccomp_filters" && matches!(numbers(10), [Some(was), Some(is)] if is > was)
+            }
+            Tightened::RawSockets => {
+                self.row == Row::Capabilities
+                    && matches!(numbers(16), [Some(was), Some(is)] if is == was & !u64::from(NET_RAW))
+            }
+            Tightened::HighIds | Tightened::Covered(_) => false,
         }
     }
 }
