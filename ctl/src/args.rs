@@ -2,8 +2,9 @@
 
 use crate::cmd::{
     apply, attach, changes, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
-    describe, drain, edit, exec, explain, get, image, local, logs, migrate, pause, port_forward, proxy,
-    rebalance, registry, rename, restart, rollout, run, scale, secret, stats, top, version, volume, wait,
+    describe, drain, edit, exec, explain, get, image, label, local, logs, migrate, pause, port_forward,
+    proxy, rebalance, registry, rename, restart, rollout, run, scale, secret, stats, top, version, volume,
+    wait,
 };
 use crate::connection::Connection;
 use clap::{Parser, Subcommand};
@@ -99,6 +100,8 @@ pub(crate) enum Command {
     Cancel(migrate::CancelArgs),
     /// Save running tasks to checkpoints, and restore them
     Checkpoint(checkpoint::Args),
+    /// Set and remove labels of a node
+    Label(label::Args),
     /// Let no new tasks onto a node
     Cordon(cordon::Args),
     /// Let new tasks onto a node again

@@ -7,10 +7,9 @@
 use crate::connection::{Connection, Endpoints};
 use crate::error::CallError;
 use dray_proto::connect::Whom;
-use dray_proto::status::{details, leader_hint};
+use dray_proto::status::{details, leader_hint, root_cause};
 use dray_proto::tls::Credentials;
 use std::cell::Cell;
-use std::error::Error as _;
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
@@ -33,6 +32,7 @@ pub(crate) struct Client {
 }
 
 /// One scheduler.
+#[derive(Clone)]
 struct Place {
     name: String,
     channel: Channel,
@@ -77,6 +77,24 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         self.call_with(Patience::Short, Some(ATTEMPT), request).await
+    }
+
+    /// Sends a request once to every scheduler. Returns the answers that come within `limit`, each with a client of that
+    /// scheduler alone.
+    pub(crate) async fn call_each<T, F>(
+        &self,
+        limit: Duration,
+        request: impl Fn(Channel) -> F,
+    ) -> Vec<(Client, T)>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let answers = self.places.iter().map(async |place| {
+            let answer = limited(Some(limit), request(place.channel.clone())).await.ok()?;
+            let client = Client { places: vec![place.clone()], current: Cell::new(0), timeout: self.timeout };
+            Some((client, answer.into_inner()))
+        });
+        futures::future::join_all(answers).await.into_iter().flatten().collect()
     }
 
     /// Sends a request as [`Client::call`] does. The caller chooses how long to wait for schedulers
@@ -184,15 +202,6 @@ impl Trouble {
             | Code::Unauthenticated => None,
         }
     }
-}
-
-/// The first cause of a failed connection; `None` if the status is a scheduler's answer.
-fn root_cause(status: &Status) -> Option<String> {
-    let mut cause = status.source()?;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
-    }
-    Some(cause.to_string())
 }
 
 /// One pass through all schedulers.

@@ -100,6 +100,22 @@ impl<'a> Watch<'a> {
         }
     }
 
+    /// Whether the user has set no limit to the waiting.
+    pub(crate) fn is_endless(&self) -> bool {
+        self.client.wait_limit().is_none()
+    }
+
+    /// Waits until a scheduler would serve the watch, or refuses it for good.
+    pub(crate) async fn until_served(&self) {
+        loop {
+            match self.connect(Patience::Long).await {
+                Err(CallError::NoAnswer { .. }) => {}
+                Err(CallError::Refused(refusal)) if Client::may_try_again(&refusal.0) => {}
+                Ok(_) | Err(CallError::Refused(_)) => return,
+            }
+        }
+    }
+
     fn receive(&mut self, response: WatchResponse) -> Option<Change> {
         if self.synced || matches!(response.object, Some(Received::Synced(_))) {
             self.after = self.after.max(response.index);

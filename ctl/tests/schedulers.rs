@@ -130,6 +130,13 @@ fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Seen<u6
     let watches = watches.clone();
     Script {
         create_migration: Box::new(|_| Ok(migration(wire::MigrationPhase::Reserved, ""))),
+        task: Box::new(|_| {
+            Ok(wire::Task {
+                node: "node-1".into(),
+                phase: wire::TaskPhase::Running.into(),
+                ..Default::default()
+            })
+        }),
         watch: Box::new(move |request| {
             watches.add(request.after_index);
             let begun = migration(wire::MigrationPhase::Reserved, "");
@@ -152,6 +159,22 @@ fn a_migration_is_followed_across_a_lost_scheduler() {
     assert!(out.contains("redis-0 runs on node-2"), "{out}");
     // First everything, then after what was synced, then everything again.
     assert_eq!(watches.all(), [0, 7, 0]);
+}
+
+#[test]
+fn progress_in_a_pipe_repeats_no_line() {
+    use wire::MigrationPhase::{Cleaned, Converged, Reserved};
+    use wire::watch_response::Object::Migration;
+    let at = |(phase, round)| {
+        let progress = Some(wire::Progress { round, ..Default::default() });
+        sent(0, Migration(wire::Migration { progress, ..migration(phase, "") }))
+    };
+    let script = Script {
+        create_migration: Box::new(|_| Ok(migration(Reserved, ""))),
+        watch: Box::new(move |_| [(Converged, 1), (Converged, 2), (Cleaned, 2)].map(at).into()),
+        ..Default::default()
+    };
+    assert_eq!(Schedulers::new().with(script).run("migrate redis-0 --wait").2, "redis-0: converged\n");
 }
 
 #[test]
@@ -371,6 +394,7 @@ fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
             };
             Ok(wire::RebalanceResponse {
                 migrations: vec![migration],
+                reasons: [("web-1".into(), "spread: 2 of web on node-1".into())].into(),
                 loads: vec![load("node-1", 585, 488), load("node-3", 0, 97)],
                 blocked: vec![wire::Blocked { task: "db-0".into(), reason: "it never moves".into() }],
             })
@@ -382,7 +406,7 @@ fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
         out,
         "\
 TASK    PLAN                          WHY
-web-1   moves from node-1 to node-3
+web-1   moves from node-1 to node-3   spread: 2 of web on node-1
 db-0    can't move                    it never moves
 
 NODE     FULL   THEN

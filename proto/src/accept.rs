@@ -1,20 +1,30 @@
 //! Accepts connections with TLS, and tells who calls before anything else is known of a connection.
 
 use crate::connect::{ChannelError, Parsed};
-use crate::tls::{Credentials, HANDSHAKE_TIMEOUT, Peer};
+use crate::tls::{Credentials, Peer};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
+use std::collections::VecDeque;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_stream::wrappers::ReceiverStream;
 
 /// The pause after an error that another try won't mend, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
+/// How long a caller's handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many callers from one address may be in their handshake. The next one is turned away.
+pub const HANDSHAKES_PER_ADDRESS: usize = 256;
+/// How many callers may be in their handshake. The next one takes the place of the oldest, so that silent callers lock nobody out.
+const HANDSHAKES_MAX: usize = 8192;
 
 /// A connection from somebody whose certificate is the cluster's.
 pub type Accepted = io::Result<TlsStream<TcpStream>>;
@@ -40,9 +50,10 @@ impl Credentials {
     ) -> Result<impl Future<Output = ()> + Send + use<>, ChannelError> {
         let tls = TlsAcceptor::from(Arc::new(self.rustls_server()?));
         Ok(async move {
+            let mut handshakes = Handshakes::default();
             loop {
                 match listener.accept().await {
-                    Ok((tcp, _)) => drop(tokio::spawn(let_in(tcp, tls.clone(), doors.clone()))),
+                    Ok((tcp, from)) => handshakes.begin(from.ip(), let_in(tcp, tls.clone(), doors.clone())),
                     Err(error) => {
                         tracing::warn!("accept a connection: {error}");
                         sleep(PAUSE).await;
@@ -50,6 +61,16 @@ impl Credentials {
                 }
             }
         })
+    }
+
+    /// Accepts connections on a task of its own, for a server that treats all callers alike.
+    ///
+    /// # Errors
+    /// The certificates are malformed.
+    pub fn incoming(&self, listener: TcpListener) -> Result<ReceiverStream<Accepted>, ChannelError> {
+        let (door, callers) = mpsc::channel(1);
+        tokio::spawn(self.accept(listener, Doors { schedulers: door.clone(), others: door })?);
+        Ok(ReceiverStream::new(callers))
     }
 
     fn rustls_server(&self) -> Result<ServerConfig, ChannelError> {
@@ -60,6 +81,27 @@ impl Credentials {
         let mut config = builder.with_single_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
+    }
+}
+
+/// The callers who haven't shown a certificate yet, oldest first.
+#[derive(Default)]
+struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
+
+impl Handshakes {
+    /// Runs a handshake if there is room for it. Dropping a handshake closes its connection.
+    fn begin(&mut self, from: IpAddr, handshake: impl Future<Output = ()> + Send + 'static) {
+        self.0.retain(|(_, task)| !task.is_finished());
+        if self.0.iter().filter(|(address, _)| *address == from).count() >= HANDSHAKES_PER_ADDRESS {
+            tracing::debug!(%from, "turn a caller away: its address has too many unfinished handshakes");
+            return;
+        }
+        if self.0.len() >= HANDSHAKES_MAX
+            && let Some((_, oldest)) = self.0.pop_front()
+        {
+            oldest.abort();
+        }
+        self.0.push_back((from, tokio::spawn(handshake).abort_handle()));
     }
 }
 
@@ -86,5 +128,25 @@ impl Doors {
         let door = if is_scheduler { &self.schedulers } else { &self.others };
         // Nobody serves any more when this process ends.
         let _ = door.send(Ok(stream)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn silent_callers_are_bounded_and_lock_nobody_out() {
+        let mut handshakes = Handshakes::default();
+        let mut flood = |host: u8| {
+            let from = IpAddr::from([127, 0, 0, host]);
+            (0..=HANDSHAKES_PER_ADDRESS).for_each(|_| handshakes.begin(from, std::future::pending()));
+            (handshakes.0.len(), handshakes.0.back().unwrap().0 == from)
+        };
+        assert_eq!(flood(0), (HANDSHAKES_PER_ADDRESS, true));
+        for host in 1..32 {
+            flood(host);
+        }
+        assert_eq!(flood(32), (HANDSHAKES_MAX, true));
     }
 }

@@ -33,6 +33,20 @@ pub fn leader_hint(status: &Status) -> Option<&str> {
     status.metadata().get(LEADER_KEY)?.to_str().ok()
 }
 
+/// The first cause of a failed connection; `None` if the status is the other side's answer.
+pub fn root_cause(status: &Status) -> Option<String> {
+    let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    causes.last().map(ToString::to_string)
+}
+
+/// What an agent has answered. If the connection has failed instead, says so in other words than those of HTTP/2.
+pub fn of_agent(status: &Status) -> String {
+    match root_cause(status) {
+        Some(cause) => format!("its agent has ended or can't be reached ({cause})"),
+        None => status.message().to_owned(),
+    }
+}
+
 impl From<Invalid> for Status {
     fn from(invalid: Invalid) -> Status {
         let violations = invalid.violations.iter();

@@ -10,15 +10,12 @@ use rustls::crypto::ring;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, ServerTlsConfig};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 
 /// The name that every server certificate carries, so that a client needn't
 /// know a server's host name: the URI name decides who it is.
 pub const SERVER_NAME: &str = "dray";
-
-/// How long a caller's handshake may take.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Who holds a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,14 +144,6 @@ impl Credentials {
     pub fn load(files: &Files) -> Result<Credentials, FileError> {
         let read = |path: &Path| std::fs::read(path).map_err(|cause| FileError { path: path.into(), cause });
         Ok(Credentials { ca: read(&files.ca)?, cert: read(&files.cert)?, key: read(&files.key)? })
-    }
-
-    /// For a server that lets in holders of the CA's certificates only.
-    pub fn server(&self) -> ServerTlsConfig {
-        ServerTlsConfig::new()
-            .identity(self.identity())
-            .client_ca_root(Certificate::from_pem(&self.ca))
-            .timeout(HANDSHAKE_TIMEOUT)
     }
 
     fn identity(&self) -> Identity {

@@ -1,5 +1,5 @@
 //! Who may call what. A request's certificate says who sent it; the Unix
-//! socket's are the machine's root.
+//! socket's are the machine's root. An interceptor in front of each service refuses a caller before any of its message is read.
 //!
 //! | service | users, root | nodes | schedulers |
 //! | --- | --- | --- | --- |
@@ -14,13 +14,28 @@ use dray_proto::status::with_reason;
 use dray_proto::tls::Peer;
 use tonic::{Code, Request, Status};
 
-/// Lets users in.
+/// The name of the user who has sent a request.
+#[derive(Debug, Clone)]
+pub struct User(pub String);
+
+/// Lets nodes in.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
-pub fn users_only(request: Request<()>) -> Result<Request<()>, Status> {
+pub fn nodes_only(request: Request<()>) -> Result<Request<()>, Status> {
+    node(&request).map(|_| request)
+}
+
+/// Lets users in, and adds the [`User`] to the request.
+///
+/// # Errors
+/// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
+pub fn users_only(mut request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of_request(&request)? {
-        Peer::User(_) => Ok(request),
+        Peer::User(name) => {
+            request.extensions_mut().insert(User(name));
+            Ok(request)
+        }
         other @ (Peer::Node(_) | Peer::Scheduler(_)) => {
             Err(denied(format!("{other} may not use the user's API; use a dray://user certificate")))
         }

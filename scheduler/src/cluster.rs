@@ -267,9 +267,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Says whether it was certainly not applied.
-    pub async fn propose(&self, op: Op, request_id: Option<String>) -> Result<Accepted, ProposeError> {
+    pub async fn propose(
+        &self,
+        op: Op,
+        request_id: Option<String>,
+        by: Option<String>,
+    ) -> Result<Accepted, ProposeError> {
         self.check_level(&op).await?;
-        let command = Command { now_ms: 0, request_id, op };
+        let command = Command { now_ms: 0, request_id, op, by };
         let deadline = Instant::now() + PATIENCE;
         let mut unknown = false;
         loop {

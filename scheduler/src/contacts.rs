@@ -47,7 +47,7 @@ struct Open {
 /// What follows from whom this scheduler hears from.
 #[derive(Debug, Default)]
 pub struct Heard {
-    /// The commands that declare nodes lost, or choose who is asked without a leader.
+    /// The commands that declare nodes silent or lost, or choose who is asked without a leader.
     pub verdicts: Vec<Op>,
     /// The nodes that should be heard from, and aren't.
     pub silent: BTreeSet<NodeName>,
@@ -145,6 +145,7 @@ impl Contacts {
         let now_ms = self.now_ms();
         let mut term = self.term.lock();
         let Some(tracker) = term.tracker.as_mut() else { return Heard::default() };
-        Heard { verdicts: tracker.verdicts(state, now_ms), silent: tracker.silent(state, now_ms) }
+        let verdicts = [tracker.verdicts(state, now_ms), tracker.silences(state, now_ms)].concat();
+        Heard { verdicts, silent: tracker.silent(state, now_ms) }
     }
 }

@@ -14,6 +14,8 @@ use dray_proto::v1::{
 use scheduler_core::codec::{decode_command, encode_result};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Serves the other schedulers.
@@ -24,19 +26,28 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    /// The gRPC service.
-    pub fn server(cluster: Cluster, transfers: Transfers) -> RaftServer<RaftService> {
-        RaftServer::new(RaftService { cluster, transfers }).max_decoding_message_size(FRAME_MAX)
+    /// The gRPC service. Nothing is read of a request that isn't a voter's.
+    pub fn server(
+        cluster: Cluster,
+        transfers: Transfers,
+    ) -> InterceptedService<RaftServer<RaftService>, RaftService> {
+        let service = RaftService { cluster, transfers };
+        InterceptedService::new(
+            RaftServer::new(service.clone()).max_decoding_message_size(FRAME_MAX),
+            service,
+        )
     }
 
     fn handle(&self) -> &Handle {
         self.cluster.handle()
     }
+}
 
-    fn voter<T>(&self, request: &Request<T>) -> Result<u64, Status> {
-        let id = auth::scheduler(request)?;
+impl Interceptor for RaftService {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        let id = auth::scheduler(&request)?;
         if self.cluster.voters().contains_key(&id) {
-            Ok(id)
+            Ok(request)
         } else {
             Err(auth::denied(format!("scheduler {id} is not one of this cluster's")))
         }
@@ -51,7 +62,6 @@ impl Raft for RaftService {
         &self,
         request: Request<Streaming<RaftFrame>>,
     ) -> Result<Response<RaftSendResponse>, Status> {
-        self.voter(&request)?;
         let mut frames = request.into_inner();
         while let Some(frame) = frames.message().await? {
             self.handle().step(frame.message.into()).await;
@@ -60,7 +70,6 @@ impl Raft for RaftService {
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
-        self.voter(&request)?;
         let command = decode_command(&request.into_inner().command);
         let command = command.map_err(|e| ProposeError::Malformed(e.to_string()))?;
         let Applied { result, index } = self.cluster.propose_here(command).await?;
@@ -68,20 +77,15 @@ impl Raft for RaftService {
         Ok(Response::new(ProposeResponse { outcome, index }))
     }
 
-    async fn read_index(
-        &self,
-        request: Request<ReadIndexRequest>,
-    ) -> Result<Response<ReadIndexResponse>, Status> {
-        self.voter(&request)?;
+    async fn read_index(&self, _: Request<ReadIndexRequest>) -> Result<Response<ReadIndexResponse>, Status> {
         let index = self.cluster.read_index_here().await?;
         Ok(Response::new(ReadIndexResponse { index }))
     }
 
     async fn transfers(
         &self,
-        request: Request<TransfersRequest>,
+        _: Request<TransfersRequest>,
     ) -> Result<Response<Self::TransfersStream>, Status> {
-        self.voter(&request)?;
         if !self.handle().standing().leads {
             return Err(not_leader(self.cluster.leader_address().as_deref()));
         }
@@ -90,8 +94,7 @@ impl Raft for RaftService {
         Ok(Response::new(ReceiverStream::new(messages)))
     }
 
-    async fn standing(&self, request: Request<StandingRequest>) -> Result<Response<SchedulerStatus>, Status> {
-        self.voter(&request)?;
+    async fn standing(&self, _: Request<StandingRequest>) -> Result<Response<SchedulerStatus>, Status> {
         Ok(Response::new(self.cluster.status_here()))
     }
 }

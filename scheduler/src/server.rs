@@ -1,7 +1,8 @@
 //! The listeners: TCP with mutual TLS for everybody, a Unix socket for the
 //! machine's root.
 
-use crate::api::Api;
+use crate::api::{Api, SHORT_REQUEST_MAX};
+use crate::auth::nodes_only;
 use crate::cluster::Cluster;
 use crate::contacts::Contacts;
 use crate::places::PlacesService;
@@ -23,6 +24,7 @@ use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic::transport::Server;
 
@@ -66,9 +68,10 @@ impl Services {
         let accepting = self.credentials.accept(listener, doors).context("set up TLS")?;
         let mut builder = self.user_routes()?;
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
-        builder.add_service(Sessions::server(cluster(), self.contacts.clone(), transfers()));
+        let sessions = Sessions::server(cluster(), self.contacts.clone(), transfers());
+        builder.add_service(InterceptedService::new(sessions, nodes_only));
         builder.add_service(RaftService::server(cluster(), transfers()));
-        builder.add_service(self.places.server());
+        builder.add_service(InterceptedService::new(self.places.server(), nodes_only));
         let routes = builder.routes();
         let stop = stop.shared();
         let serve = |callers| {
@@ -111,7 +114,8 @@ impl Services {
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .build_v1()
             .context("set up reflection")?;
-        builder.add_service(health).add_service(reflection);
+        builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_MAX));
+        builder.add_service(reflection.max_decoding_message_size(SHORT_REQUEST_MAX));
         let (cluster, transfers) = (self.cluster.clone(), self.transfers.clone());
         Api::new(cluster, self.credentials.clone(), transfers).add_to(&mut builder);
         Ok(builder)

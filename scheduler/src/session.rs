@@ -22,6 +22,7 @@ use dray_model::node::About;
 use dray_proto::convert::Invalid;
 use dray_proto::status::{not_leader, with_reason};
 use dray_proto::v1 as wire;
+use prost::Message as _;
 use scheduler_core::{Command, Level, Op, Reply, State};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -38,8 +39,10 @@ const HELLO: Duration = Duration::from_secs(5);
 const ELECTION: Duration = Duration::from_secs(2);
 /// Messages that may wait for a slow agent.
 const QUEUE: usize = 64;
-/// Largest message to or from an agent.
-const MESSAGE_MAX: usize = 64 << 20;
+/// Largest message from an agent.
+const MESSAGE_MAX: usize = 8 << 20;
+/// How much an agent may say of its node. All of it goes into the replicated state.
+const HELLO_BYTES_MAX: usize = 256 << 10;
 
 /// Serves the nodes' agents.
 #[derive(Debug, Clone)]
@@ -153,6 +156,9 @@ async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<(NodeName
     let first = timeout(HELLO, messages.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("the agent said nothing"))??;
     match first.and_then(|first| first.message) {
+        Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX => {
+            Err(Invalid::field("hello", format!("is longer than {HELLO_BYTES_MAX} bytes")).into())
+        }
         Some(Hello(hello)) => {
             // An agent that doesn't say it is of the first.
             let protocol = hello.protocol.max(1);

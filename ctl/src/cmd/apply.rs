@@ -43,7 +43,7 @@ pub(crate) struct Args {
     /// Show the changes
     #[arg(long)]
     diff: bool,
-    /// Wait until all tasks are ready
+    /// Wait until all tasks are ready, and have stayed so for a moment
     #[arg(long)]
     wait: bool,
     /// Output format

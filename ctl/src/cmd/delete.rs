@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Usage};
 use crate::manifest::{self, ComposeArgs, Manifests};
-use crate::object::{self, Deletion, Kind, Target};
+use crate::object::{self, Deletion, Kind, Object, Target};
 use crate::output::Out;
 use crate::output::progress::Waiting;
 use dray_model::secret::SecretId;
@@ -21,7 +21,7 @@ const EXAMPLES: &str = "\
 Examples:
   clusterctl delete redis                               delete a workload and its tasks; volumes are kept
   clusterctl delete redis --volumes                     delete the data, too
-  clusterctl delete redis web --wait
+  clusterctl delete redis web --no-wait                 return before the tasks have ended
   clusterctl delete -f redis.yaml --ignore-not-found    delete the workloads of a manifest
   clusterctl delete -f compose.yaml --volumes           delete a Compose project with its data
   clusterctl delete volume redis-0/data                 delete the data of a task that is gone
@@ -43,8 +43,11 @@ pub(crate) struct Args {
     /// Delete the workloads, secrets and configurations of these manifests or Compose files
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
-    /// Wait until the deleted objects no longer exist
+    /// Begin, and return at once
     #[arg(long)]
+    no_wait: bool,
+    /// Wait until the deleted objects no longer exist. This is the default; earlier versions needed the flag
+    #[arg(long, hide = true, conflicts_with = "no_wait")]
     wait: bool,
     /// Check everything, change nothing
     #[arg(long)]
@@ -68,6 +71,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
     let (target, secrets) = targets(args, manifests.as_ref())?;
     let client = Client::new(connection)?;
+    check_unambiguous(&client, &args.target).await?;
     if let Some(manifests) = &manifests {
         project::check_owner(&client, manifests, out).await?;
     }
@@ -95,10 +99,35 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
             code = ended;
         }
     }
-    if args.wait && !args.dry_run {
-        within(&client, "deleting", out, async |out| until_gone(&client, &deleted, out).await).await?;
+    if lingers(deleted.kind) && !args.dry_run {
+        if !args.no_wait {
+            within(&client, "deleting", out, async |out| until_gone(&client, &deleted, out).await).await?;
+        }
+        let done = if args.no_wait { "is being deleted" } else { "deleted" };
+        for name in &deleted.names {
+            out.line(format_args!("{}/{name} {done}", deleted.kind.word()))?;
+        }
     }
     Ok(code)
+}
+
+/// Whether an object is still there for a while after the schedulers have agreed to delete it.
+fn lingers(kind: Kind) -> bool {
+    matches!(kind, Kind::Workload | Kind::Node)
+}
+
+/// Refuses `delete cp web` if there is a workload `cp`: the line may mean two workloads, or one checkpoint.
+async fn check_unambiguous(client: &Client, words: &[String]) -> anyhow::Result<()> {
+    let [first, second, ..] = words else { return Ok(()) };
+    let Ok(kind) = first.parse::<Kind>() else { return Ok(()) };
+    match object::get(client, Kind::Workload, &first.to_ascii_lowercase()).await {
+        Ok(_) => {
+            let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.word());
+            Err(Usage(format!("{first:?} is both a workload and a kind of object; write {choices}")).into())
+        }
+        Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// How to delete objects.
@@ -115,7 +144,7 @@ pub(super) struct How {
 }
 
 /// Deletes objects, and returns those that were deleted. If one is refused, the error is printed and the others are
-/// deleted all the same.
+/// deleted all the same. Nothing is printed of an object that [`lingers`].
 pub(super) async fn all(
     client: &Client,
     target: &Target,
@@ -133,6 +162,7 @@ pub(super) async fn all(
         let (request_id, validate_only) = (request_id(), how.dry_run);
         let request = Deletion { name, force: how.force, volumes: how.volumes, request_id, validate_only };
         match client.call(|channel| delete(channel, request.clone())).await {
+            Ok(name) if lingers(kind) && !how.dry_run => deleted.push(name),
             Ok(name) => {
                 out.line(format_args!("{}/{name} deleted{}", kind.word(), dry_suffix(how.dry_run)))?;
                 deleted.push(name);
@@ -188,8 +218,8 @@ fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(Target
 
 /// Which lost node keeps a workload from being deleted.
 async fn held_up(client: &Client, kind: Kind, name: &str) -> anyhow::Result<String> {
-    if kind != Kind::Workload {
-        return Ok(String::new());
+    if kind == Kind::Node {
+        return Ok("; a node goes when its agent has ended and it is lost".into());
     }
     let tasks = object::tasks_of(client, name).await?;
     let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
@@ -206,6 +236,10 @@ pub(super) async fn until_gone(client: &Client, target: &Target, out: &mut Out) 
     for name in &target.names {
         loop {
             match object::get(client, target.kind, name).await {
+                Ok(Object::Workload(new)) if !new.deleting => break,
+                Ok(Object::Node(node)) if !node.deleting => {
+                    anyhow::bail!("node/{name} is in the cluster again")
+                }
                 Ok(_) => {
                     let why = held_up(client, target.kind, name).await?;
                     waiting.say(

@@ -113,7 +113,7 @@ async fn drain(client: &Client, request: &NodeRequest) -> anyhow::Result<DrainRe
 fn show(out: &mut Out, node: &str, plan: &DrainResponse, dry_run: bool) -> anyhow::Result<()> {
     let dry = dry_suffix(dry_run);
     out.line(format_args!("node/{node} draining{dry}"))?;
-    let moving = plan.moving.iter().map(|task| (task.clone(), "moves".into()));
+    let moving = plan.moving.iter().map(|task| [task.clone(), "moves".into(), String::new()]);
     match table::plan(moving, &plan.blocked) {
         Some(table) => out.bytes(table.as_bytes())?,
         None => out.line("nothing on it has to move")?,
@@ -154,7 +154,7 @@ async fn until_empty(
             drain.blocked = names(&plan.blocked);
         }
         if drain.is_synced() {
-            waiting.say(out, drain.progress());
+            waiting.say_quietly(out, drain.progress());
         }
     }
 }
@@ -164,7 +164,15 @@ async fn look(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
     if let Object::Node(found) = object::get(client, Kind::Node, node).await?
         && !found.draining
     {
-        anyhow::bail!("node/{node} isn't being drained any more: somebody has uncordoned it");
+        let events = object::list(client, Kind::Event, "").await?;
+        let user = events.iter().rev().filter(|event| event.is_part_of(Kind::Node, node)).find_map(|event| {
+            match event {
+                Object::Event(event) if event.reason == "Uncordoned" => Some(event.by.as_str()),
+                _ => None,
+            }
+        });
+        let user = user.filter(|user| !user.is_empty()).unwrap_or("somebody");
+        anyhow::bail!("node/{node} isn't being drained any more: {user} has uncordoned it");
     }
     drain(client, &node_request(node, true)?).await
 }
@@ -231,7 +239,7 @@ impl Drain<'_> {
         let over = is_over(&migration);
         let known = self.migrations.insert(migration.name.clone(), migration.clone());
         let was_going = known.is_some_and(|before| !is_over(&before));
-        if !(over && was_going) {
+        if !(over && was_going && migration.source == self.node) {
             return None;
         }
         let Migration { name, task, target, failure, .. } = &migration;
@@ -263,7 +271,8 @@ impl Drain<'_> {
 
     fn progress(&self) -> String {
         let left = format!("{} to move from {}", self.moving(), self.node);
-        let Some(migration) = self.going() else { return left };
+        let leaving = self.migrations.values().find(|one| one.source == self.node && !is_over(one));
+        let Some(migration) = leaving else { return left };
         let Migration { name, task, target, .. } = migration;
         format!("{left}; {task} goes to {target} ({name}: {})", doing(migration).unwrap_or_default())
     }

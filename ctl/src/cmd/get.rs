@@ -1,12 +1,21 @@
 //! `get`: lists objects, once or whenever they change.
 
+mod filter;
+
+use super::cluster::without_majority;
 use super::{now_ms, style};
 use crate::client::Client;
-use crate::error::Usage;
+use crate::error::{CallError, Usage};
 use crate::object::{self, Kind, Object, Target, known_kinds};
 use crate::output::{Format, Out, Style, table, view};
 use crate::watch::{Change, Watch};
+use filter::Filter;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// After this time without an answer, `get` looks whether the schedulers have a majority.
+const MAJORITY_LOOK_AFTER: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -15,6 +24,11 @@ Examples:
   clusterctl get workload redis -o yaml          a manifest that you can edit and apply
   clusterctl get task/redis-0 -o json
   clusterctl get migrations -w                   print each change until you press Ctrl-C
+  clusterctl get tasks --node node-1
+  clusterctl get events --for workload/redis --since 24h -o wide
+                                                 what happened, when, and who did it
+
+Without a majority of the schedulers, `get` prints what was last known, and its exit code is 1.
 
 Kinds and their short names: ";
 
@@ -31,30 +45,53 @@ pub(crate) struct Args {
     /// Print each object again when it changes
     #[arg(short, long)]
     watch: bool,
-    /// List only objects with these labels: key=value, key!=value, key, !key, separated by commas
+    /// List only objects with these labels: key=value, key!=value, key, !key, 'key in (a,b)', separated by commas
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     selector: String,
     /// Print no heading
     #[arg(long)]
     no_headers: bool,
+    #[command(flatten)]
+    filter: Filter,
 }
 
 /// Runs `get`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let target = Target::parse(&args.target)?;
+    let mut target = Target::parse(&args.target)?;
+    let filter = args.filter.clone().fitted_to(&mut target)?;
     if !target.names.is_empty() && !args.selector.is_empty() {
         return Err(Usage("use names or --selector, not both".into()).into());
     }
     let style = Style { headers: !args.no_headers, ..style(args.output) };
     if args.watch {
-        return follow(client, &target, &args.selector, style, out).await;
+        let shows = |object: &Object| is_named(&target, object) && filter.shows(object, style.now_ms);
+        let watch = Watch::open(client, target.kind, &args.selector).await?;
+        return follow(watch, shows, Columns::new(target.kind, style), out).await;
     }
-    let objects = fetch(client, &target, &args.selector).await?;
+    let stranded = async {
+        tokio::time::sleep(MAJORITY_LOOK_AFTER).await;
+        without_majority(client).await
+    };
+    // Both arms only read.
+    let (mut objects, code) = tokio::select! {
+        objects = fetch(client, &target, &args.selector) => (objects?, ExitCode::SUCCESS),
+        Some(scheduler) = stranded => {
+            out.warning("the schedulers have no majority: this is what was last known, and may be old");
+            let mut objects = object::last_known(&scheduler, target.kind, &args.selector).await?;
+            objects.retain(|object| is_named(&target, object));
+            (objects, ExitCode::FAILURE)
+        }
+    };
+    objects.retain(|object| filter.shows(object, style.now_ms));
     if objects.is_empty() && args.output.is_for_people() {
         out.note(format_args!("There are no {}.", target.kind.plural()));
     }
     out.objects(&objects, style, target.names.len() == 1)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(code)
+}
+
+fn is_named(target: &Target, object: &Object) -> bool {
+    target.names.is_empty() || target.names.contains(&object.name())
 }
 
 async fn fetch(client: &Client, target: &Target, selector: &str) -> anyhow::Result<Vec<Object>> {
@@ -71,26 +108,29 @@ async fn fetch(client: &Client, target: &Target, selector: &str) -> anyhow::Resu
 /// Prints each object when it changes. Ends only with an error, or when nobody reads
 /// the output any more.
 async fn follow(
-    client: &Client,
-    target: &Target,
-    selector: &str,
-    style: Style,
+    mut watch: Watch<'_>,
+    shows: impl Fn(&Object) -> bool,
+    mut columns: Columns,
     out: &mut Out,
 ) -> anyhow::Result<ExitCode> {
-    let mut watch = Watch::open(client, target.kind, selector).await?;
-    let mut columns = Columns::new(target.kind, style);
+    let style = columns.style;
+    let mut shown_tasks = BTreeSet::new();
     loop {
-        let (object, removed) = match watch.next().await? {
+        let (object, removed) = match next(&mut watch, out).await? {
             Change::Now(object) => (object, false),
             Change::Removed(object) => (object, true),
-            Change::Synced => {
+            Change::Synced if style.format.is_for_people() => {
                 columns.flush(out)?;
                 continue;
             }
-            Change::Restarted => continue,
+            Change::Synced | Change::Restarted => continue,
         };
-        if !target.names.is_empty() && !target.names.contains(&object.name()) {
-            continue;
+        // A task that leaves the chosen node is shown a last time.
+        let was_shown = shown_tasks.remove(&object.name());
+        match shows(&object) {
+            true if object.kind() == Kind::Task && !removed => drop(shown_tasks.insert(object.name())),
+            false if !was_shown => continue,
+            true | false => {}
         }
         match style.format {
             Format::Table | Format::Wide => columns.row(out, &object, removed)?,
@@ -99,7 +139,24 @@ async fn follow(
                 out.line("---")?;
                 out.yaml(&view::ChangeView { object: &object, removed })?;
             }
-            Format::Name => out.line(format_args!("{}/{}", object.kind().word(), object.name()))?,
+            Format::Name => {
+                let gone = if removed { " removed" } else { "" };
+                out.line(format_args!("{}/{}{gone}", object.kind().word(), object.name()))?;
+            }
+        }
+    }
+}
+
+/// The next change. Without `--timeout`, this outlasts any time in which no scheduler answers.
+async fn next(watch: &mut Watch<'_>, out: &mut Out) -> Result<Change, CallError> {
+    loop {
+        match watch.next().await {
+            Err(CallError::NoAnswer { .. }) if watch.is_endless() => {
+                out.warning("no scheduler answers; the watch goes on when one does");
+                watch.until_served().await;
+                out.note("a scheduler answers again");
+            }
+            change => return change,
         }
     }
 }
@@ -130,6 +187,9 @@ impl Columns {
         if removed && let Some(name) = cells.first_mut() {
             name.push_str(" (removed)");
         }
+        if style.format == Format::Table {
+            cells.push(object.remark(style.now_ms));
+        }
         self.widths = table::widths(&self.widths, std::iter::once(&cells));
         out.line(table::padded(&cells, &self.widths))
     }
@@ -141,6 +201,9 @@ impl Columns {
         let rows: Vec<_> = first.iter().map(|object| table::row(object, wide, self.style.now_ms)).collect();
         let titles = heading.iter().map(|title| (*title).to_owned()).collect();
         self.widths = table::widths(&[], rows.iter().chain(std::iter::once(&titles)));
+        if !first.is_empty() {
+            return out.bytes(table::render(&first, self.style).as_bytes());
+        }
         out.bytes(table::plain(if self.style.headers { &heading } else { &[] }, rows).as_bytes())
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod build;
 mod export;
 mod inspect;
+mod names;
 mod prune;
 mod remote;
 
@@ -178,7 +179,9 @@ async fn import(client: &Client, path: &Path, name: &str, out: &Out) -> anyhow::
     anyhow::ensure!(about.is_file(), "{} is not a file; pack a directory with tar first", path.display());
     anyhow::ensure!(about.len() > 0, "{} is empty", path.display());
     std::fs::File::open(path).with_context(reading)?;
-    let start = ImportStart { reference: name.to_owned(), size_bytes: about.len() };
+    // If the archive can't be read here, the node says what is wrong with it.
+    let names = if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
+    let start = ImportStart { reference: name.to_owned(), size_bytes: about.len(), names };
     let sending = Sending::new(out, about.len());
     let sent: Sent = Arc::new(sending.counter());
     let send = async |channel| {

@@ -1,5 +1,6 @@
 //! `migrate` moves running tasks to other nodes, `cancel` cancels such a move.
 
+mod aborted;
 mod begin;
 pub(super) mod follow;
 mod rehearse;
@@ -51,7 +52,7 @@ pub(crate) struct Args {
     /// The tasks
     #[arg(value_name = "TASK", required_unless_present = "selector")]
     tasks: Vec<String>,
-    /// Move the running tasks with these labels: key=value, key!=value, key, !key, separated by commas
+    /// Move the running tasks with these labels: key=value, key!=value, key, !key, 'key in (a,b)', separated by commas
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "tasks")]
     selector: Option<String>,
     /// The node to move to; if not given, the scheduler chooses one
@@ -244,7 +245,7 @@ async fn follow(
     };
     let code = follow::exit_code(&ended);
     match args.output {
-        Format::Table | Format::Wide => follow::sum_up(out, &ended, args.output)?,
+        Format::Table | Format::Wide => follow::sum_up(client, &ended, args.output, out).await?,
         Format::Json | Format::Yaml | Format::Name => drop(show(args, ended, out)?),
     }
     Ok(code)

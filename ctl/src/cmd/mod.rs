@@ -24,6 +24,7 @@ pub(crate) mod explain;
 mod forward;
 pub(crate) mod get;
 pub(crate) mod image;
+pub(crate) mod label;
 pub(crate) mod local;
 pub(crate) mod logs;
 pub(crate) mod migrate;
@@ -92,6 +93,7 @@ pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
         Command::Migrate(args) => migrate::run(&args, &Client::new(connection)?, out).await,
         Command::Cancel(args) => migrate::cancel(&args, &Client::new(connection)?, out).await,
         Command::Checkpoint(args) => checkpoint::run(&args, &Client::new(connection)?, out).await,
+        Command::Label(args) => label::run(&args, &Client::new(connection)?, out).await,
         Command::Cordon(args) => cordon::cordon(&args, &Client::new(connection)?, out).await,
         Command::Uncordon(args) => cordon::uncordon(&args, &Client::new(connection)?, out).await,
         Command::Drain(args) => drain::run(&args, &Client::new(connection)?, out).await,

@@ -106,7 +106,7 @@ pub(super) async fn wait_for_needs(
         let met = match need.condition {
             Condition::Started => until_started(client, Wanted::of(other), out).await,
             Condition::Healthy | Condition::Completed => {
-                until_ready(client, vec![Wanted::of(other)], out).await
+                until_ready(client, vec![Wanted::just_ready(other)], out).await
             }
         };
         match met {

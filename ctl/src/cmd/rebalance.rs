@@ -20,6 +20,7 @@ A task moves away from a node
 - that no longer has a label which the task asks for,
 - that has more tasks of the same workload than another node,
 - or that is fuller than another node by 5 % or more.
+If two nodes differ by 20 % or more, large tasks move even if their workload is then spread less evenly.
 
 A task stays for ten minutes if its last move has failed. It also stays if it would stand
 still while all of its memory is copied: move such a task with `clusterctl migrate`.
@@ -60,7 +61,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             return Ok(ExitCode::from(INTERRUPTED));
         };
         if args.output.is_for_people() {
-            follow::sum_up(out, &ended, args.output)?;
+            follow::sum_up(client, &ended, args.output, out).await?;
         }
         code = follow::exit_code(&ended);
         plan.migrations = ended;
@@ -79,7 +80,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
     let moves = plan.migrations.iter().map(|m| {
         let name = if args.dry_run { String::new() } else { format!(" ({})", m.name) };
-        (m.task.clone(), format!("moves from {} to {}{name}", m.source, m.target))
+        let why = plan.reasons.get(&m.task).cloned().unwrap_or_default();
+        [m.task.clone(), format!("moves from {} to {}{name}", m.source, m.target), why]
     });
     if let Some(table) = table::plan(moves, &plan.blocked) {
         out.bytes(table.as_bytes())?;
@@ -97,6 +99,9 @@ fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<
             "what is worth a move can't move"
         };
         out.line(format_args!("\n{why}"))?;
+        if let Some(text) = still_uneven(plan) {
+            out.note(text);
+        }
     } else if plan.migrations.len() == args.moves as usize {
         out.note(format_args!(
             "more tasks may be worth moving, but --moves {} allows no more at once",
@@ -104,6 +109,17 @@ fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<
         ));
     }
     Ok(())
+}
+
+/// Explains why the emptiest node stays so, if another one is much fuller.
+fn still_uneven(plan: &RebalanceResponse) -> Option<String> {
+    const MUCH_PERMILLE: u64 = 200;
+    let emptiest = plan.loads.iter().min_by_key(|load| load.after_permille)?;
+    let is_uneven =
+        plan.loads.iter().any(|load| load.after_permille - emptiest.after_permille >= MUCH_PERMILLE);
+    let why = "it takes no tasks, or each task is too large or would gather too much of its workload there";
+    (is_uneven && plan.blocked.is_empty())
+        .then(|| format!("{} stays at {}: {why}", emptiest.node, percent(emptiest.after_permille)))
 }
 
 /// Writes thousandths as a percentage.

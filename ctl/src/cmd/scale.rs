@@ -13,7 +13,7 @@ Examples:
   clusterctl scale redis --replicas 3
   clusterctl scale redis web --replicas 0 --wait       stop all tasks of both workloads
 
-The tasks with the highest numbers are removed first, with their volumes.";
+The tasks with the highest numbers are removed first. Their volumes are kept.";
 
 /// The arguments of `scale`.
 #[derive(Debug, clap::Args)]
@@ -45,9 +45,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             validate_only: args.dry_run,
         };
         let scale = async |channel| WorkloadsClient::new(channel).scale(request.clone()).await;
-        wanted.push(Wanted::number_of(&client.call(scale).await?));
+        let scaled = client.call(scale).await?;
+        wanted.push(Wanted::number_of(&scaled));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
+        scaled.warnings.iter().for_each(|warning| out.warning(format_args!("workload/{name}: {warning}")));
     }
     if args.wait && !args.dry_run {
         until_ready(client, wanted, out).await?;

@@ -1,16 +1,19 @@
 //! Waits until workloads have what a user has asked for: all tasks ready, at the revision that the command has made.
 
+mod steady;
+
 use super::within;
 use crate::client::Client;
 use crate::object::{Kind, Object, is_job, is_ready, task_status};
 use crate::output::Out;
 use crate::output::progress::Waiting;
-use crate::output::text::rfc3339;
+use crate::output::text::{now_ms, rfc3339};
 use crate::watch::{Change, Watch};
 use dray_model::update::UpdatePolicy;
 use dray_proto::v1::{Revision, RevisionOrigin, Run, Task, TaskPhase, Workload, WorkloadKind};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use steady::Steady;
 
 /// How often a new task may be started again before it counts as broken: it may need another one that begins with it.
 const RESTARTS_MAX: u32 = 4;
@@ -24,6 +27,8 @@ pub(super) struct Wanted {
     /// Zero: whichever its tasks have.
     revision: u64,
     replicas: u32,
+    /// Whether the tasks must also stay ready for a moment.
+    stays: bool,
 }
 
 /// What there is of the workloads that are waited for.
@@ -66,12 +71,18 @@ impl Wanted {
             workload: workload.name.clone(),
             revision: workload.revision,
             replicas: workload.spec.as_ref().map_or(0, |spec| spec.replicas),
+            stays: true,
         }
+    }
+
+    /// All tasks of the newest revision, as soon as they are ready.
+    pub(super) fn just_ready(workload: &Workload) -> Wanted {
+        Wanted { stays: false, ..Wanted::of(workload) }
     }
 
     /// As many tasks as the workload asks for. Whether it is being updated as well doesn't matter.
     pub(super) fn number_of(workload: &Workload) -> Wanted {
-        Wanted { revision: 0, ..Wanted::of(workload) }
+        Wanted { revision: 0, ..Wanted::just_ready(workload) }
     }
 
     /// As [`Wanted::of`], but at the newest revision that a user has made: if that has failed, the waiting says so.
@@ -289,6 +300,7 @@ async fn watch(
     let mut seen = Seen::default();
     let mut waiting = Waiting::new(out);
     let began = Instant::now();
+    let mut steady: Vec<Steady> = wanted.iter().map(|_| Steady::default()).collect();
     loop {
         tokio::select! {
             // Nothing is lost when one is faster: what the other has received so far is still there.
@@ -307,8 +319,16 @@ async fn watch(
         if let Some(why) = wanted.iter().find_map(why) {
             anyhow::bail!(why);
         }
-        match wanted.iter().find(|wanted| !wanted.is_met(&seen)) {
+        let mut open = None;
+        for (wanted, steady) in wanted.iter().zip(&mut steady) {
+            if !steady.look(wanted, &seen, waited, now_ms()) {
+                open.get_or_insert(wanted);
+            }
+        }
+        match open {
             None => break,
+            Some(open) if open.is_met(&seen) => waiting
+                .say(out, format!("workload/{}: started; watching whether it stays ready", open.workload)),
             Some(open) => waiting.say(out, open.progress(&seen)),
         }
     }
@@ -374,7 +394,7 @@ mod tests {
 
     #[test]
     fn all_tasks_of_the_revision_must_run_and_no_others_be_left() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 2 };
+        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 2, stays: true };
         let old = || task("redis-0", 1, TaskPhase::Running);
         let new = |id| task(id, 2, TaskPhase::Running);
         for (tasks, met) in [
@@ -404,7 +424,7 @@ mod tests {
 
     #[test]
     fn a_revision_that_has_failed_or_was_replaced_is_not_waited_for() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 2 };
+        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 2, stays: true };
         for (workload, why) in [
             (workload(2, ""), None),
             (
@@ -426,7 +446,7 @@ mod tests {
 
     #[test]
     fn an_update_is_through_when_the_scheduler_says_so() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 1 };
+        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 1, stays: true };
         let rollout = Some(dray_proto::v1::Rollout::default());
         let updating = Workload { rollout, ..workload(2, "") };
         let mut seen = Seen {
@@ -441,7 +461,7 @@ mod tests {
 
     #[test]
     fn what_will_never_run_is_not_waited_for() {
-        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 1 };
+        let wanted = Wanted { workload: "redis".into(), revision: 2, replicas: 1, stays: true };
         let ended = |slot: u32, revision| Task {
             slot,
             last_exit: Some(Exit { code: 3, ..Default::default() }),
@@ -467,7 +487,7 @@ mod tests {
 
     #[test]
     fn a_new_workload_that_does_not_work_is_not_waited_for_in_vain() {
-        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 1 };
+        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 1, stays: true };
         let seen = |phase, restarts| {
             let task = Task { restarts, ..task("redis-0", 1, phase).1 };
             Seen {
@@ -498,7 +518,7 @@ mod tests {
 
     #[test]
     fn progress_says_why() {
-        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 2 };
+        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 2, stays: true };
         let tasks =
             BTreeMap::from([task("redis-0", 1, TaskPhase::Running), task("redis-1", 1, TaskPhase::Pending)]);
         let expected = "workload/redis: 1 of 2 ready; redis-1 is Pending: no node has room";

@@ -3,7 +3,7 @@
 use super::{Answer, ApiObject, Cells, Facts, Kind, Watch};
 use crate::client::ANSWER_BYTES;
 use crate::output::describe::fields;
-use crate::output::text::{age, rfc3339};
+use crate::output::text::{age, known, rfc3339};
 use crate::output::word::{self, title};
 use dray_proto::v1::cluster_client::ClusterClient;
 use dray_proto::v1::watch_response::Object as Received;
@@ -15,8 +15,8 @@ impl ApiObject for wire::Event {
     fn facts() -> Facts {
         Facts {
             names: ["event", "events", "ev"],
-            columns: &["AGE", "LEVEL", "REASON", "OBJECT", "MESSAGE"],
-            wide_columns: &["INDEX"],
+            columns: &["AGE", "LEVEL", "REASON", "OBJECT", "BY", "MESSAGE"],
+            wide_columns: &["TIME", "FIRST", "INDEX"],
             parts: &[],
             latest: 20,
             delete: None,
@@ -46,6 +46,9 @@ impl ApiObject for wire::Event {
             object: &self.object,
             reason: &self.reason,
             message: &self.message,
+            by: &self.by,
+            count: self.repeats + 1,
+            first_at: known(self.first_ms, rfc3339),
         }
     }
 
@@ -55,18 +58,27 @@ impl ApiObject for wire::Event {
     }
 
     fn cells(&self, now_ms: u64) -> Cells {
+        let repeated = match self.repeats {
+            0 => String::new(),
+            repeats => format!(" (x{} in {})", repeats + 1, age(self.first_ms, now_ms)),
+        };
         let narrow = vec![
-            age(self.at_ms, now_ms),
+            age(self.at_ms, now_ms) + &repeated,
             title(word::level(self.level())),
             self.reason.clone(),
             self.object.clone(),
+            self.by.clone(),
             self.message.clone(),
         ];
-        (narrow, vec![self.index.to_string()])
+        (narrow, vec![rfc3339(self.at_ms), known(self.first_ms, rfc3339), self.index.to_string()])
     }
 
     fn describe(&self, _: u64) -> anyhow::Result<String> {
-        Ok(fields(&[("Object", self.object.clone()), ("Message", self.message.clone())]))
+        Ok(fields(&[
+            ("Object", self.object.clone()),
+            ("By", self.by.clone()),
+            ("Message", self.message.clone()),
+        ]))
     }
 
     fn is_part_of(&self, kind: Kind, name: &str) -> bool {
@@ -88,4 +100,9 @@ struct EventView<'a> {
     object: &'a str,
     reason: &'a str,
     message: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    by: &'a str,
+    count: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    first_at: String,
 }

@@ -42,7 +42,7 @@ pub(crate) use checkpoint::figures;
 pub(crate) use migration::{MigrationView, TermsView, positive};
 pub(crate) use node::cpu;
 pub(crate) use target::{Target, bare, known_kinds};
-pub(crate) use task::{is_ready, status as task_status, tasks_of};
+pub(crate) use task::{is_ready, is_running, status as task_status, tasks_of};
 pub(crate) use workload::{is_job, runs};
 
 use crate::client::Client;
@@ -169,6 +169,11 @@ pub(crate) trait ApiObject {
     /// The object's row in a table.
     fn cells(&self, now_ms: u64) -> Cells;
 
+    /// What is amiss with the object. A narrow table gets a column for it if any object has something to say.
+    fn remark(&self, _now_ms: u64) -> String {
+        String::new()
+    }
+
     /// Everything that is known about the object, for people.
     fn describe(&self, now_ms: u64) -> anyhow::Result<String>;
 
@@ -236,9 +241,8 @@ macro_rules! kinds {
             }
         }
 
-        /// Fetches all objects of a kind that a selector chooses.
-        pub(crate) async fn list(client: &Client, kind: Kind, selector: &str) -> Result<Vec<Object>, CallError> {
-            let request = || ListRequest { label_selector: selector.to_owned() };
+        async fn list_by(client: &Client, kind: Kind, request: &ListRequest) -> Result<Vec<Object>, CallError> {
+            let request = || request.clone();
             match kind {
                 $(Kind::$kind => {
                     let all = client.call(|channel| <wire::$kind>::list(channel, request())).await?;
@@ -284,6 +288,20 @@ macro_rules! kinds {
 }
 
 kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
+
+/// Fetches all objects of a kind that a selector chooses.
+pub(crate) async fn list(client: &Client, kind: Kind, selector: &str) -> Result<Vec<Object>, CallError> {
+    list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: false }).await
+}
+
+/// Fetches what one scheduler last knew of the objects that a selector chooses. This works without a leader.
+pub(crate) async fn last_known(
+    client: &Client,
+    kind: Kind,
+    selector: &str,
+) -> Result<Vec<Object>, CallError> {
+    list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: true }).await
+}
 
 /// An object as programs get it: its kind, then its fields.
 #[derive(Serialize)]

@@ -3,7 +3,7 @@
 use super::{ApiObject, Cells, Deletion, Facts, Kind};
 use crate::output::describe::{fields, section, when};
 use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes, rfc3339};
+use crate::output::text::{age, bytes, processors, rfc3339, share};
 use crate::output::word::{self, title};
 use dray_model::spec::Labels;
 use dray_proto::v1::nodes_client::NodesClient;
@@ -45,6 +45,7 @@ impl ApiObject for wire::Node {
             cordoned: self.cordoned,
             draining: self.draining,
             deleting: self.deleting,
+            silent: self.silent,
             capacity: self.capacity.as_ref().into(),
             used: self.used.as_ref().into(),
             tasks: self.tasks,
@@ -68,8 +69,8 @@ impl ApiObject for wire::Node {
             self.name.clone(),
             status(self),
             self.tasks.to_string(),
-            format!("{}/{}", cpu(used.cpu_millis()), cpu(capacity.cpu_millis())),
-            format!("{}/{}", bytes(used.memory_bytes()), bytes(capacity.memory_bytes())),
+            share(used.cpu_millis(), capacity.cpu_millis(), processors),
+            share(used.memory_bytes(), capacity.memory_bytes(), bytes),
             age(self.registered_ms, now_ms),
         ];
         let more = vec![
@@ -116,7 +117,7 @@ impl ApiObject for wire::Node {
 
 /// The state of a node, as kubectl writes it: `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
-    let mut status = title(word::liveness(node.liveness()));
+    let mut status = if node.silent { "Silent".into() } else { title(word::liveness(node.liveness())) };
     if node.deleting {
         status.push_str(",Deleting");
     } else if node.draining {
@@ -143,6 +144,8 @@ struct NodeView<'a> {
     cordoned: bool,
     draining: bool,
     deleting: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    silent: bool,
     capacity: AmountsView,
     used: AmountsView,
     tasks: u32,

@@ -41,10 +41,12 @@ impl Target {
         Ok(Target { kind, names: names.collect::<Result<_, _>>()? })
     }
 
-    /// Reads names of objects. Their kind may be left out if it is `kind`: `redis` means `workload redis`.
+    /// Reads names of objects. Their kind may be left out if it is `kind`: `redis` means `workload redis`. One word alone is a
+    /// name, also if another kind is called so: `t` means `workload t`.
     pub(crate) fn parse_of(kind: Kind, words: &[String]) -> Result<Target, Usage> {
-        let says_kind =
-            words.first().is_some_and(|first| first.contains('/') || first.parse::<Kind>().is_ok());
+        let is_kind =
+            |word: &String| word.parse::<Kind>().is_ok() && (words.len() > 1 || word == kind.word());
+        let says_kind = words.first().is_some_and(|first| first.contains('/') || is_kind(first));
         if says_kind { Target::parse_named(words) } else { Ok(Target { kind, names: words.to_vec() }) }
     }
 
@@ -112,6 +114,8 @@ mod tests {
     fn a_kind_that_is_clear_may_be_left_out() {
         for (line, kind, names) in [
             ("redis web", Kind::Workload, "redis,web"),
+            ("t", Kind::Workload, "t"),
+            ("node", Kind::Workload, "node"),
             ("workload redis", Kind::Workload, "redis"),
             ("workload workload", Kind::Workload, "workload"),
             ("wl/redis workload/web", Kind::Workload, "redis,web"),

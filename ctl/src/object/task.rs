@@ -10,7 +10,7 @@ use crate::output::word::{self, title};
 use dray_model::image::name;
 use dray_model::spec::Labels;
 use dray_proto::v1::tasks_client::TasksClient;
-use dray_proto::v1::{self as wire, TaskPhase};
+use dray_proto::v1::{self as wire, Motion, TaskPhase};
 use serde::Serialize;
 
 impl ApiObject for wire::Task {
@@ -46,6 +46,8 @@ impl ApiObject for wire::Task {
             phase: word::task_phase(self.phase()),
             ready: is_ready(self),
             paused: self.paused,
+            frozen: self.motion() == Motion::Frozen,
+            node_silent: self.silent,
             message: &self.message,
             restarts: self.restarts,
             last_exit: self.last_exit.map(ExitView::of),
@@ -75,9 +77,19 @@ impl ApiObject for wire::Task {
             self.revision.to_string(),
             self.epoch.to_string(),
             name(&self.image).into(),
-            self.message.clone(),
+            self.remark(now_ms),
         ];
         (narrow, more)
+    }
+
+    fn remark(&self, now_ms: u64) -> String {
+        match self.phase() {
+            TaskPhase::Running if self.silent => format!("{} is silent; the task may stand still", self.node),
+            TaskPhase::Backoff | TaskPhase::Failed if self.retry_ms > now_ms => {
+                format!("{}; next try in {}s", self.message, (self.retry_ms - now_ms).div_ceil(1000))
+            }
+            _ => self.message.clone(),
+        }
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
@@ -88,7 +100,7 @@ impl ApiObject for wire::Task {
             ("Labels", pairs(&self.labels)),
             ("Image", self.image.clone()),
             ("Status", status(self)),
-            ("Why", self.message.clone()),
+            ("Why", self.remark(now_ms)),
             ("Since", when(self.since_ms, now_ms)),
             ("Wanted", title(word::desired(self.desired()))),
             ("Node", if self.node.is_empty() { "none yet".into() } else { self.node.clone() }),
@@ -175,8 +187,10 @@ pub(crate) fn status(task: &wire::Task) -> String {
     let mut status = title(word::task_phase(task.phase()));
     if task.phase() == TaskPhase::Running {
         match (task.pause_wanted, task.paused) {
+            _ if task.silent => status = "Unknown".into(),
+            _ if task.motion() == Motion::Frozen => status = "Frozen".into(),
             (true, true) => status = "Paused".into(),
-            (true, false) => status.push_str(",pausing"),
+            (true, false) => status = "Pausing".into(),
             (false, true) => status = "Paused,unpausing".into(),
             (false, false) if task.unready => status.push_str(",unready"),
             (false, false) => {}
@@ -205,6 +219,8 @@ pub(crate) fn status(task: &wire::Task) -> String {
     );
     match &task.last_exit {
         Some(exit) if ended && exit.oom_killed => status.push_str("(out of memory)"),
+        // A bare number would be taken for a count of tries.
+        Some(exit) if task.phase() == TaskPhase::Backoff => status.push_str(&format!("(exit={})", exit.code)),
         Some(exit) if ended => status.push_str(&format!("({})", exit.code)),
         Some(_) | None => {}
     }
@@ -216,6 +232,11 @@ pub(crate) async fn tasks_of(client: &Client, workload: &str) -> Result<Vec<wire
     let all = super::list(client, Kind::Task, "").await?.into_iter();
     let theirs = all.filter(|task| task.is_part_of(Kind::Workload, workload));
     Ok(theirs.filter_map(|task| if let Object::Task(task) = task { Some(task) } else { None }).collect())
+}
+
+/// Whether a task's processes run at this moment, as far as the cluster knows.
+pub(crate) fn is_running(task: &wire::Task) -> bool {
+    task.phase() == TaskPhase::Running && !task.paused && !task.silent && task.motion() != Motion::Frozen
 }
 
 /// Whether a task runs and can serve.
@@ -254,6 +275,10 @@ struct TaskView<'a> {
     ready: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     paused: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    frozen: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    node_silent: bool,
     #[serde(skip_serializing_if = "str::is_empty")]
     message: &'a str,
     restarts: u32,

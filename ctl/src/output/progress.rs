@@ -57,6 +57,11 @@ impl Waiting {
         self.said = text;
     }
 
+    /// Changes the text of the line. Without a terminal only the first text is printed.
+    pub(crate) fn say_quietly(&mut self, out: &mut Out, text: String) {
+        if self.bar.is_some() || self.said.is_empty() { self.say(out, text) } else { out.awaited = text }
+    }
+
     /// Prints a text above the line. The text stays when the line changes.
     pub(crate) fn keep(&mut self, out: &mut Out, text: &str) {
         match &self.bar {
@@ -171,18 +176,25 @@ impl Phases {
         Phases { lines, followed: BTreeMap::new(), several }
     }
 
-    /// Prints the phases that a migration has entered since the last call, and its progress.
+    /// Prints the phases that a migration has entered since the last call, and its progress. Without a terminal, several
+    /// migrations print nothing: each gets one line in the end.
     pub(crate) fn update(&mut self, out: &mut Out, migration: &Migration) {
         let followed = self.followed.entry(migration.name.clone()).or_default();
         let about =
             if self.several { format!("{} {} ", migration.name, migration.task) } else { String::new() };
+        if self.several && self.lines.is_none() {
+            if let Some(text) = doing(migration) {
+                out.awaited = format!("{about}{text}");
+            }
+            return;
+        }
         if followed.doing.is_none() {
             followed.doing = self.lines.as_ref().map(Waiting::within);
         }
         for i in followed.said..migration.history.len() {
             let line = entered(migration, i);
             match &mut followed.doing {
-                None => out.note(format_args!("{}: {line}", migration.name)),
+                None => out.note(format_args!("{}: {line}", migration.task)),
                 Some(doing) => {
                     let went_well = migration.history[i].phase() != MigrationPhase::Aborted;
                     let mark = out.mark(went_well);
@@ -204,7 +216,9 @@ impl Followed {
         match (&mut self.doing, doing) {
             (Some(waiting), Some(text)) => waiting.say(out, format!("{about}{text}")),
             (Some(_), None) => self.doing = None,
-            (None, Some(text)) if round > self.round => out.note(format_args!("{}: {text}", migration.name)),
+            (None, Some(text)) if round > self.round && migration.phase() == MigrationPhase::PreCopy => {
+                out.note(format_args!("{}: {text}", migration.task))
+            }
             (None, Some(_) | None) => {}
         }
         self.round = self.round.max(round);

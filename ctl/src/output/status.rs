@@ -2,8 +2,8 @@
 
 use super::table::plain;
 use super::{Format, Out, Style};
-use crate::object::Object;
-use dray_proto::v1::{Liveness, SchedulerStatus, StatusResponse, TaskPhase};
+use crate::object::{Object, is_running};
+use dray_proto::v1::{Liveness, SchedulerStatus, StatusResponse};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -60,8 +60,7 @@ impl<'a> StatusView<'a> {
         nodes: Option<&'a [Object]>,
         tasks: Option<&[Object]>,
     ) -> StatusView<'a> {
-        let ready = |node: &Object| matches!(node, Object::Node(n) if n.liveness() == Liveness::Ready);
-        let runs = |task: &Object| matches!(task, Object::Task(t) if t.phase() == TaskPhase::Running);
+        let runs = |task: &Object| matches!(task, Object::Task(t) if is_running(t));
         StatusView {
             kind: "ClusterStatus",
             version: &status.version,
@@ -70,10 +69,29 @@ impl<'a> StatusView<'a> {
             level: status.level.max(1),
             schedulers: status.schedulers.iter().map(scheduler).collect(),
             agents: agents(nodes.unwrap_or_default()),
-            nodes: nodes.map(|nodes| Counts::of(nodes, ready)),
+            nodes: nodes.map(|nodes| Counts::of(nodes, is_ready)),
             tasks: tasks.map(|tasks| Counts::of(tasks, runs)),
         }
     }
+}
+
+/// Whether the scheduler that answers reaches more than half of all schedulers.
+pub(crate) fn has_majority(status: &StatusResponse) -> bool {
+    2 * status.schedulers.iter().filter(|one| one.reachable).count() > status.schedulers.len()
+}
+
+/// Whether a scheduler leads, and a majority can follow it.
+pub(crate) fn is_led(status: &StatusResponse) -> bool {
+    has_majority(status) && status.schedulers.iter().any(|one| one.leader)
+}
+
+/// Whether all schedulers and nodes are there.
+pub(crate) fn is_well(status: &StatusResponse, nodes: &[Object]) -> bool {
+    is_led(status) && status.schedulers.iter().all(|one| one.reachable) && nodes.iter().all(is_ready)
+}
+
+fn is_ready(node: &Object) -> bool {
+    matches!(node, Object::Node(node) if node.liveness() == Liveness::Ready && !node.silent)
 }
 
 /// Prints the status.
@@ -88,7 +106,7 @@ pub(crate) fn print(
     match style.format {
         Format::Json => out.json(&view),
         Format::Yaml => out.yaml(&view),
-        Format::Table | Format::Wide | Format::Name => Ok(out.bytes(text(&view).as_bytes())?),
+        Format::Table | Format::Wide | Format::Name => Ok(out.bytes(text(&view, is_led(status)).as_bytes())?),
     }
 }
 
@@ -117,10 +135,11 @@ fn agents(nodes: &[Object]) -> BTreeMap<&str, usize> {
     agents
 }
 
-fn text(view: &StatusView<'_>) -> String {
+fn text(view: &StatusView<'_>, is_led: bool) -> String {
     let rows = view.schedulers.iter().map(|scheduler| {
         let role = match (scheduler.reachable, scheduler.leader) {
             (false, _) => "unreachable",
+            (true, _) if !is_led => "no leader",
             (true, true) => "leader",
             (true, false) => "follower",
         };
@@ -137,10 +156,13 @@ fn text(view: &StatusView<'_>) -> String {
     });
     let mut text =
         plain(&["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "LEVEL"], rows.collect());
-    if !view.schedulers.iter().any(|scheduler| scheduler.leader) {
-        text.push_str(
-            "\nno scheduler leads: nothing can be changed until a majority of them can reach each other\n",
-        );
+    if !is_led {
+        let (heard, all) =
+            (view.schedulers.iter().filter(|one| one.reachable).count(), view.schedulers.len());
+        text.push_str(&format!(
+            "\nno scheduler leads, and {heard} of {all} can be reached: nothing can be changed, tasks go on\n"
+        ));
+        text.push_str("the following is what was last known\n");
     }
     let (nodes, tasks) = (view.nodes.unwrap_or_default(), view.tasks.unwrap_or_default());
     let agents: Vec<String> =

@@ -29,11 +29,8 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
 }
 
 /// Makes a table of tasks that will move and tasks that can't. Returns `None` if there are no such tasks.
-pub(crate) fn plan(
-    moving: impl Iterator<Item = (String, String)>,
-    blocked: &[wire::Blocked],
-) -> Option<String> {
-    let moving = moving.map(|(task, how)| vec![task, how, String::new()]);
+pub(crate) fn plan(moving: impl Iterator<Item = [String; 3]>, blocked: &[wire::Blocked]) -> Option<String> {
+    let moving = moving.map(Vec::from);
     let blocked = blocked.iter().map(|b| vec![b.task.clone(), "can't move".into(), b.reason.clone()]);
     let rows: Vec<_> = moving.chain(blocked).collect();
     (!rows.is_empty()).then(|| plain(&["TASK", "PLAN", "WHY"], rows))
@@ -54,7 +51,11 @@ pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<St
 /// Makes one more row for a table with these widths.
 pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     let width = |i| widths.get(i).copied().unwrap_or_default();
-    let cells = cells.iter().enumerate().map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
+    let cells = cells
+        .iter()
+        .map(|cell| cell.replace(char::is_control, " "))
+        .enumerate()
+        .map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
     cells.collect::<String>().trim_end().to_owned()
 }
 
@@ -62,8 +63,13 @@ pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
 pub(crate) fn render(objects: &[Object], style: Style) -> String {
     let Some(first) = objects.first() else { return String::new() };
     let wide = style.format == Format::Wide;
-    let heading = heading(first.kind(), wide);
-    let rows = objects.iter().map(|object| row(object, wide, style.now_ms)).collect();
+    let mut heading = heading(first.kind(), wide);
+    let mut rows: Vec<_> = objects.iter().map(|object| row(object, wide, style.now_ms)).collect();
+    let remarks: Vec<_> = objects.iter().map(|object| object.remark(style.now_ms)).collect();
+    if !wide && remarks.iter().any(|remark| !remark.is_empty()) {
+        heading.push("MESSAGE");
+        rows.iter_mut().zip(remarks).for_each(|(row, remark)| row.push(remark));
+    }
     plain(if style.headers { &heading } else { &[] }, rows)
 }
 

@@ -297,6 +297,9 @@ fn useless() -> [wire::Checkpoint; 2] {
 
 fn event() -> wire::Event {
     wire::Event {
+        by: "ann".into(),
+        repeats: 0,
+        first_ms: 0,
         index: 42,
         at_ms: NOW_MS - 30_000,
         level: wire::EventLevel::Warning.into(),

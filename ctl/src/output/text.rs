@@ -76,6 +76,17 @@ pub(crate) fn bytes(bytes: u64) -> String {
     }
 }
 
+/// Thousandths of a processor as a number of processors: `1.4`.
+pub(crate) fn processors(millis: u64) -> String {
+    (millis as f64 / 1000.0).to_string()
+}
+
+/// A part of a whole, and its percentage: `1.4/2 (70%)`.
+pub(crate) fn share(part: u64, whole: u64, text: fn(u64) -> String) -> String {
+    let percent = part.saturating_mul(100).checked_div(whole).unwrap_or(0);
+    format!("{}/{} ({percent}%)", text(part), text(whole))
+}
+
 /// Writes a number, or nothing for zero, which means unknown.
 pub(crate) fn known(value: u64, text: fn(u64) -> String) -> String {
     if value == 0 { String::new() } else { text(value) }

@@ -180,7 +180,7 @@ impl Workloads for Fake {
     }
 
     async fn get(&self, _: Request<wire::GetRequest>) -> Result<Response<wire::Workload>, Status> {
-        unimplemented()
+        Err(Status::not_found("there is no such workload"))
     }
 
     async fn list(
@@ -395,6 +395,10 @@ impl Nodes for Fake {
     }
 
     async fn watch(&self, _: Request<wire::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        unimplemented()
+    }
+
+    async fn label(&self, _: Request<wire::LabelNodeRequest>) -> Result<Response<wire::Node>, Status> {
         unimplemented()
     }
 

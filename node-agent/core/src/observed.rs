@@ -15,7 +15,7 @@
 //! A stage whose name ends in `-ing` (but `Running` and `Waiting`) has a
 //! worker, and only its event ends it.
 
-use crate::backoff::is_restarted;
+use crate::backoff::{delay, is_restarted};
 use crate::health::Standing;
 use crate::several::Cause;
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
@@ -343,6 +343,12 @@ impl Instance {
     /// How often its container was started again. An agent that was restarted doesn't know that, but the scheduler does.
     pub(crate) fn restarts_of(&self, task: &TaskAssignment) -> u32 {
         self.restarts.max(task.restarts)
+    }
+
+    /// When a container that has ended or failed is started again, in Unix milliseconds.
+    pub(crate) fn retry_ms(&self, task: &TaskAssignment) -> u64 {
+        let delay_ms = delay(&task.template.restart, self.ends_in_a_row).as_millis();
+        self.since_ms.saturating_add(u64::try_from(delay_ms).unwrap_or(u64::MAX))
     }
 
     fn fail_part(&mut self, message: String) {

@@ -1,6 +1,5 @@
 //! What to do next. Pure: call as often as you like.
 
-use crate::backoff;
 use crate::health::Standing;
 use crate::observed::{Capture, Instance, Observed, Part, Pause, Stage};
 use dray_model::assignment::{Assignment, CheckpointAssignment, Duty, MigrationAssignment, TaskAssignment};
@@ -346,12 +345,10 @@ fn send(migration: &MigrationAssignment, have: &Instance) -> Next {
 }
 
 fn start_again(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
-    let policy = &task.template.restart;
     if task.ended || (have.stage == Stage::Exited && !have.is_started_again(task)) {
         return Next::Settled;
     }
-    let delay_ms = backoff::delay(policy, have.ends_in_a_row).as_millis();
-    let at_ms = have.since_ms.saturating_add(u64::try_from(delay_ms).unwrap_or(u64::MAX));
+    let at_ms = have.retry_ms(task);
     if now_ms >= at_ms { act(Action::Start(again(task, have))) } else { Next::At(at_ms) }
 }
 

@@ -9,7 +9,7 @@ use dray_model::assignment::{
 };
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId, TaskId};
 use dray_model::migration::{Figures, MigrationPhase, Milestone, Side};
-use dray_model::task::{Desired, TaskPhase};
+use dray_model::task::{Desired, Motion, TaskPhase};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -94,6 +94,7 @@ fn task_report(task: &TaskAssignment, observed: &Observed) -> TaskReport {
     let why_not = have.filter(|_| phase == TaskPhase::Running).and_then(|have| have.health.why_not());
     let is_paused =
         |have: &Instance| have.stage == Stage::Running && matches!(have.pause, Pause::On | Pause::Ending);
+    let waits = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed) && task.desired == Desired::Run;
     let paused = have.is_some_and(is_paused);
     let why_not = if paused { Some("paused by a user") } else { why_not };
     TaskReport {
@@ -106,7 +107,32 @@ fn task_report(task: &TaskAssignment, observed: &Observed) -> TaskReport {
         since_ms: have.map_or(0, |have| have.since_ms),
         paused,
         unready: why_not.is_some(),
+        motion: have.map_or(Motion::Free, |have| motion(have.stage)),
+        retry_ms: have.filter(|_| waits).map_or(0, |have| have.retry_ms(task)),
         containers: have.map(|have| have.containers.clone()).unwrap_or_default(),
+    }
+}
+
+fn motion(stage: Stage) -> Motion {
+    match stage {
+        Stage::Copying => Motion::Copied,
+        Stage::Freezing
+        | Stage::Frozen
+        | Stage::Lending
+        | Stage::Thawing
+        | Stage::Held
+        | Stage::Releasing => Motion::Frozen,
+        Stage::Starting
+        | Stage::Running
+        | Stage::Stopping
+        | Stage::Exited
+        | Stage::Failed
+        | Stage::Silent
+        | Stage::Preparing
+        | Stage::Waiting
+        | Stage::Restoring
+        | Stage::Broken
+        | Stage::Removing => Motion::Free,
     }
 }
 

@@ -9,16 +9,6 @@ use dray_proto::v1::Report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The image that hollow nodes run.
-const IMAGE: &str = "hollow:1";
-
-/// Says that a node has the image that hollow nodes run.
-pub(crate) fn first_image() -> Report {
-    let digest = format!("sha256:{}", "0".repeat(64));
-    let image = ImageReport { reference: IMAGE.into(), digest, size_bytes: 1, removed: false };
-    Report { images: vec![image.into()], ..Report::default() }
-}
-
 /// What a session has reported.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
@@ -57,6 +47,8 @@ impl Reported {
                     since_ms: now_ms(),
                     containers: Vec::new(),
                     paused: false,
+                    motion: Default::default(),
+                    retry_ms: 0,
                     unready: false,
                 });
             }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
-/// Nodes without containers. Workloads for them name the image `hollow:1`.
+/// Nodes without containers. Workloads for them name any image that a real node has imported.
 #[derive(Debug, Parser)]
 #[command(name = "dray-hollow", version, about, after_help = "`clusterctl local up --hollow N` starts this.")]
 struct Options {

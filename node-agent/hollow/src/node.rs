@@ -1,6 +1,6 @@
 //! One hollow node: a session with the leader, and another one when it ends.
 
-use crate::duty::{self, Reported};
+use crate::duty::Reported;
 use anyhow::{Result, bail};
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_proto::search::{Attached, Search};
@@ -19,9 +19,6 @@ use wire::scheduler_message::Message as Hear;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// After so much silence the connection is tested. Heartbeats come more often than that, so no processor time goes into tests.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// So many of the nodes have the image from the start that workloads for hollow nodes name.
-const IMAGE_HOLDERS: u32 = 3;
 
 /// Has a session with the leading scheduler, for ever.
 pub(crate) async fn keep(
@@ -48,9 +45,6 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
     drop(turn);
     let first = hear.message().await?.and_then(|first| first.message);
     let Some(Hear::Welcome(welcome)) = first else { bail!("the scheduler doesn't begin with a welcome") };
-    if number <= IMAGE_HOLDERS {
-        say.send(message(Say::Report(duty::first_image()))).await?;
-    }
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut assignment, mut reported, mut sequence) = (Assignment::default(), Reported::default(), 0);

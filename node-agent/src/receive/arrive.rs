@@ -11,7 +11,7 @@ use super::Target;
 use super::inbox::Inbox;
 use super::needs::unmet;
 use super::restore::Ready;
-use super::stream::{Answer, receive_all, say};
+use super::stream::{Answer, SourceFailed, receive_all, say};
 use super::unpack::{Coming, Who};
 use crate::clock::Clock;
 use crate::failpoint;
@@ -62,7 +62,9 @@ pub(crate) async fn receive(
             Err(error) => {
                 tracing::warn!(instance = %incoming.id, "receive: {error:#}");
                 let reason = format!("{error:#}");
-                fail(&target, &incoming, &reason).await;
+                // The record names the node where it happened.
+                let place = error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
+                fail(&target, &incoming, &(place.unwrap_or_default() + &reason)).await;
                 // If the source is gone, it needs no answer.
                 let _ = answer.send(Err(Status::aborted(reason))).await;
             }

@@ -7,11 +7,17 @@ use crate::clock::Clock;
 use crate::transfer::NOTE;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_model::migration::Side;
+use dray_proto::status::of_agent;
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStored, migrate_response};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
+
+/// The source has failed, and has given this reason.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct SourceFailed(String);
 
 /// The answers to the source.
 pub(crate) type Answer = mpsc::Sender<Result<MigrateResponse, Status>>;
@@ -32,7 +38,8 @@ pub(crate) async fn receive_all(
     let mut between_rounds = true;
     loop {
         let request = requests.next().await.context("the source's stream ended too early")?;
-        let request = request.map_err(|status| anyhow!("the source's stream broke: {}", status.message()))?;
+        let request =
+            request.map_err(|status| anyhow!("the source's stream broke: {}", of_agent(&status)))?;
         inbox.count(&request);
         if std::mem::take(&mut between_rounds) {
             // The stopwatch begins anew with each round, so that in the end it shows only what arrives during the
@@ -66,7 +73,7 @@ pub(crate) async fn receive_all(
                 say(answer, migrate_response::Message::Poised(true)).await;
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,
-            Some(Message::Failure(failure)) => bail!(failure),
+            Some(Message::Failure(failure)) => bail!(SourceFailed(failure)),
             Some(Message::Start(_)) => bail!("the source began twice"),
             None => bail!("the source sends something that this version of the agent doesn't know"),
         }

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_proto::connect::Whom;
+use dray_proto::status::of_agent;
 use dray_proto::tls::Peer;
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::migrate_response::Message as Answer;
@@ -18,7 +19,7 @@ use dray_proto::v1::{
 };
 use futures::StreamExt as _;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
@@ -39,6 +40,8 @@ pub(super) struct Stream {
     pub(super) version: u32,
     answers: Arc<Mutex<Answers>>,
     lanes: Arc<Mutex<Vec<Lane>>>,
+    /// Why the target has ended the stream, if it has.
+    ended: Arc<OnceLock<String>>,
 }
 
 /// The messages of a checkpoint, which are to be written to a file.
@@ -80,7 +83,7 @@ impl Stream {
     ) -> Result<Stream> {
         let channel = channel(&source.machine, migration)?;
         let needs = serde_json::to_vec(&subject.needs(&source.machine, id, migration.terms)?)?;
-        let refused = |status: Status| anyhow!("{} refused: {}", migration.peer, status.message());
+        let refused = |status: Status| anyhow!("{}: {}", migration.peer, of_agent(&status));
         let mut target = PeerClient::new(channel);
         let offer = target.offer(OfferRequest { needs: needs.clone().into() }).await.map_err(refused)?;
         let here = &source.machine.config.name;
@@ -106,15 +109,20 @@ impl Stream {
     }
 
     fn with(outbox: Outbox, version: u32, answers: Answers) -> Stream {
-        Stream { outbox, version, answers: Arc::new(Mutex::new(answers)), lanes: Arc::default() }
+        Stream {
+            outbox,
+            version,
+            answers: Arc::new(Mutex::new(answers)),
+            lanes: Arc::default(),
+            ended: Arc::default(),
+        }
     }
 
     /// Opens a further connection, over which memory can go.
     pub(super) async fn widen(&self, machine: &Machine, migration: &MigrationAssignment) -> Result<()> {
         let (items, messages) = self.outbox.lane(first(migration, Vec::new(), self.version));
         let answers = PeerClient::new(channel(machine, migration)?).migrate_lane(messages).await;
-        let answers =
-            answers.map_err(|status| anyhow!("{} refused: {}", migration.peer, status.message()))?;
+        let answers = answers.map_err(|status| anyhow!("{}: {}", migration.peer, of_agent(&status)))?;
         self.outbox.add_lane(items.clone());
         self.lanes.lock().await.push(Lane { items, answers: answers.into_inner() });
         Ok(())
@@ -128,7 +136,11 @@ impl Stream {
             lane.items.send(Item::Round { number }).await.ok().context("the target closed a connection")?;
         }
         for lane in lanes.iter_mut() {
-            let answer = lane.answers.message().await.map_err(|status| anyhow!("{}", status.message()))?;
+            let answer = lane
+                .answers
+                .message()
+                .await
+                .map_err(|status| anyhow!("the target: {}", of_agent(&status)))?;
             let answer = answer.and_then(|answer| answer.message);
             let stored = matches!(&answer, Some(Answer::Stored(stored)) if stored.round == number);
             ensure!(stored, "the target answers {answer:?} on a further connection");
@@ -175,17 +187,18 @@ impl Stream {
                 match answers.next().await {
                     Some(Ok(_)) => {}
                     None => return None,
-                    Some(Err(status)) => return Some(status.message().to_owned()),
+                    Some(Err(status)) => return Some(of_agent(&status)),
                 }
             }
         };
         // If the target is gone, it needs no reason.
-        timeout(FAILURE_TIMEOUT, heard).await.ok().flatten().filter(|other| *other != reason)
+        let heard = timeout(FAILURE_TIMEOUT, heard).await.ok().flatten().filter(|other| *other != reason);
+        self.ended.get().cloned().or(heard)
     }
 
     async fn answer(&self) -> Result<Answer> {
         let answer = self.answers.lock().await.next().await.transpose();
-        let answer = answer.map_err(|status| anyhow!("{}", status.message()))?;
+        let answer = answer.map_err(|status| anyhow!("{}", self.ended.get_or_init(|| of_agent(&status))))?;
         let answer = answer.context("the target closed the stream before everything had arrived")?;
         answer.message.context("the target answers in a way that this version doesn't know")
     }

@@ -47,6 +47,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// The longest message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
+/// How many calls may be under way on one connection. A scheduler passes all users' logs and commands over one.
+const CALLS_MAX: u32 = 2048;
 
 /// The parts of the agent that answer. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -65,14 +67,15 @@ pub(crate) struct Agent {
 /// Serves as long as the agent runs.
 pub(crate) async fn serve(agent: Agent) -> Result<()> {
     let listen = agent.machine.config.listen;
-    let tls = agent.machine.credentials.server();
+    let listener =
+        tokio::net::TcpListener::bind(listen).await.with_context(|| format!("serve on {listen}"))?;
+    let callers = agent.machine.credentials.incoming(listener).context("use the certificates")?;
     let service = PeerServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     tonic::transport::Server::builder()
-        .tls_config(tls)
-        .context("use the certificates")?
-        .tcp_nodelay(true)
+        .layer(tonic::service::InterceptorLayer::new(daemons_only))
+        .max_concurrent_streams(CALLS_MAX)
         .http2_keepalive_interval(Some(Duration::from_secs(3)))
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
         .initial_stream_window_size(8 << 20)
@@ -80,13 +83,21 @@ pub(crate) async fn serve(agent: Agent) -> Result<()> {
         .add_service(service)
         .add_service(NodeImagesServer::new(agent.clone()))
         .add_service(ContainersServer::new(agent))
-        .serve(listen)
+        .serve_with_incoming(callers)
         .await
         .with_context(|| format!("serve on {listen}"))
 }
 
 /// A stream of answers.
 type Answers<T> = ReceiverStream<Result<T, Status>>;
+
+/// Refuses everybody but schedulers and agents, before any of their message is read.
+fn daemons_only(request: Request<()>) -> Result<Request<()>, Status> {
+    match Caller::of_request(&request)? {
+        Caller::Scheduler(_) | Caller::Node(_) => Ok(request),
+        user @ Caller::User(_) => Err(refuse(&user)),
+    }
+}
 
 /// An error if the caller isn't a scheduler.
 fn scheduler<T>(request: &Request<T>) -> Result<(), Status> {

@@ -38,7 +38,9 @@ pub(super) async fn ask(machine: &Machine, target: &NodeName, address: &str, loo
         let request = OfferRequest { needs: serde_json::to_vec(&look.needs)?.into() };
         let mut client = PeerClient::new(channel);
         let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("it took too long")?;
-        Ok(answer.map_err(|status| anyhow::anyhow!("{}", status.message()))?.into_inner())
+        Ok(answer
+            .map_err(|status| anyhow::anyhow!("{}", dray_proto::status::of_agent(&status)))?
+            .into_inner())
     };
     findings(asked.await, |offer| choose_version(&machine.config.name, target, offer, &look.report))
 }

@@ -6,7 +6,7 @@ use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use crate::migration::{Figures, Freeze, MigrationPhase, Milestone, Side, Terms};
 use crate::several::ContainerStatus;
 use crate::spec::{NetworkPolicy, NodeLossPolicy, Template};
-use crate::task::{Desired, Exit, TaskPhase};
+use crate::task::{Desired, Exit, Motion, TaskPhase};
 use crate::volume::VolumeDir;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -334,6 +334,12 @@ pub struct TaskReport {
     /// Whether it is frozen because a user wants that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
+    /// What a move or a checkpoint does to the task at the moment.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub motion: Motion,
+    /// When the task is started again, in Unix milliseconds. Zero: it doesn't wait for that.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub retry_ms: u64,
 }
 
 /// What one side says of its part in a migration.

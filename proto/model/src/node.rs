@@ -1,7 +1,7 @@
 //! Nodes: machines that run an agent.
 
 use crate::cpu::CpuFeatures;
-use crate::ids::NodeName;
+use crate::ids::{NodeName, TaskId};
 use crate::migration::Engine;
 use crate::resources::Amounts;
 use crate::spec::{Labels, Protocol};
@@ -37,7 +37,19 @@ pub struct Node {
     pub deleting: bool,
     /// When it first joined, in Unix milliseconds.
     pub registered_ms: u64,
+    /// Whether the leader misses its heartbeats, while it isn't lost yet. Users are told; nothing is decided by it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub silent: bool,
+    /// The tasks that couldn't leave when the present drain last had nothing to move. Written by the planner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_by_drain: Option<BTreeSet<TaskId>>,
+    /// What users have done to its labels. `about` has the result, whatever the agent says.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub relabelled: LabelChanges,
 }
+
+/// New values of labels. `None` removes a label.
+pub type LabelChanges = BTreeMap<String, Option<String>>;
 
 impl Node {
     /// Whether a task may be placed on it at all.

@@ -88,6 +88,24 @@ pub struct Observed {
     /// milliseconds. Zero: before anybody noted that.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub turned_ms: u64,
+    /// What a move or a checkpoint does to the task at the moment.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub motion: Motion,
+    /// When the task is started again, by its node's clock in Unix milliseconds. Zero: it doesn't wait for that.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub retry_ms: u64,
+}
+
+/// What a move or a checkpoint does to a running task. Users are told; nothing is decided by it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Motion {
+    /// Nothing touches the task.
+    #[default]
+    Free,
+    /// The task runs, is being copied, and may be frozen at any moment.
+    Copied,
+    /// The task stands still.
+    Frozen,
 }
 
 impl Observed {
@@ -103,6 +121,8 @@ impl Observed {
             containers: Vec::new(),
             paused: false,
             turned_ms: 0,
+            motion: Motion::Free,
+            retry_ms: 0,
         }
     }
 

@@ -397,6 +397,13 @@ fn check_duration(found: &mut Findings, field: &str, value: Duration, least: Dur
     );
 }
 
+/// Everything that is wrong with the labels of a node.
+pub fn label_violations(labels: &Labels) -> Vec<Violation> {
+    let mut found = Findings::default();
+    check_labels(&mut found, "labels", labels);
+    found.0
+}
+
 fn check_labels(found: &mut Findings, path: &str, labels: &Labels) {
     for (key, value) in labels {
         found.check(

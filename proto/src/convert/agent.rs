@@ -292,6 +292,8 @@ impl From<TaskReport> for wire::TaskReport {
     fn from(r: TaskReport) -> Self {
         wire::TaskReport {
             task: r.task.into(),
+            motion: wire::Motion::from(r.motion).into(),
+            retry_ms: r.retry_ms,
             epoch: r.epoch.0,
             phase: wire::TaskPhase::from(r.phase).into(),
             message: r.message,
@@ -309,6 +311,8 @@ impl TryFrom<wire::TaskReport> for TaskReport {
     type Error = Invalid;
     fn try_from(r: wire::TaskReport) -> Result<Self, Invalid> {
         Ok(TaskReport {
+            motion: r.motion().into(),
+            retry_ms: r.retry_ms,
             task: parsed(&r.task, "task")?,
             epoch: Epoch(r.epoch),
             phase: enumerated::<wire::TaskPhase, _>(r.phase, "phase")?,

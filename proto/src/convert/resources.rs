@@ -7,7 +7,7 @@ use dray_model::ids::NodeName;
 use dray_model::node::{About, Capabilities, Liveness, Node};
 use dray_model::resources::Amounts;
 use dray_model::spec::Protocol;
-use dray_model::task::{Desired, Exit, Task, TaskPhase};
+use dray_model::task::{Desired, Exit, Motion, Task, TaskPhase};
 use dray_model::{event, image};
 
 enumeration!(Desired, Desired, "desired", { Run = Run, Stop = Stop });
@@ -17,6 +17,26 @@ enumeration!(TaskPhase, TaskPhase, "phase", {
     Pending = Pending, Preparing = Preparing, Running = Running, BackOff = Backoff, Stopping = Stopping,
     Exited = Exited, Failed = Failed, Stopped = Stopped, Unknown = Unknown
 });
+impl From<Motion> for wire::Motion {
+    fn from(motion: Motion) -> Self {
+        match motion {
+            Motion::Free => wire::Motion::Unspecified,
+            Motion::Copied => wire::Motion::Copied,
+            Motion::Frozen => wire::Motion::Frozen,
+        }
+    }
+}
+
+impl From<wire::Motion> for Motion {
+    fn from(motion: wire::Motion) -> Self {
+        match motion {
+            wire::Motion::Unspecified => Motion::Free,
+            wire::Motion::Copied => Motion::Copied,
+            wire::Motion::Frozen => Motion::Frozen,
+        }
+    }
+}
+
 impl From<Amounts> for wire::Quantities {
     fn from(a: Amounts) -> Self {
         wire::Quantities {
@@ -72,6 +92,9 @@ impl From<Task> for wire::Task {
             pause_wanted: task.paused,
             paused: task.observed.paused,
             seated: false,
+            silent: false,
+            motion: wire::Motion::from(task.observed.motion).into(),
+            retry_ms: task.observed.retry_ms,
             image_progress: None,
             restore: task.restore.map(String::from).unwrap_or_default(),
             suspended: task.suspended.map(String::from).unwrap_or_default(),
@@ -93,6 +116,7 @@ impl From<Node> for wire::Node {
             cordoned: node.cordoned,
             draining: node.draining,
             deleting: node.deleting,
+            silent: node.silent,
             peer_address: node.about.peer_address.to_string(),
             underlay_ip: node.about.underlay_ip.to_string(),
             overlay_ip: node.overlay_ip.to_string(),
@@ -207,6 +231,9 @@ impl From<event::Event> for wire::Event {
             object: event.object,
             reason: event.reason,
             message: event.message,
+            by: event.by,
+            repeats: event.repeats,
+            first_ms: event.first_ms,
         }
     }
 }

@@ -14,6 +14,7 @@ mod checkpoints;
 mod copies;
 mod daemons;
 mod departure;
+mod difference;
 mod growth;
 mod images;
 mod jobs;
@@ -36,14 +37,17 @@ use crate::place::Aim;
 use crate::refusal::Refusal;
 use crate::state::{Known, State};
 use checkpoints::{Imported, Wanted};
+use dray_model::event::Level as Severity;
 
 /// Applies one command, the log's entry `index`.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     state.begin(index, command.now_ms);
+    state.set_user(command.by.clone());
     let result = match &command.request_id {
         Some(id) => apply_once(state, id, &command.op),
         None => apply_op(state, &command.op),
     };
+    state.set_user(None);
     let changes = state.take_changes();
     let concerned = state.take_concerned(&changes);
     Outcome { result, changes, concerned }
@@ -64,6 +68,17 @@ pub fn is_known(state: &State, op: &Op) -> bool {
         && images.iter().all(|report| images::is_known(state, node, report))
         && checkpoints.iter().all(|report| checkpoints::is_known(state, node, report))
         && !(*all_checkpoints && checkpoints::unnamed(state, node, checkpoints).next().is_some())
+}
+
+/// Takes out of a report what isn't its node's business, so that it never reaches the log.
+pub fn drop_foreign(state: &State, op: &mut Op) {
+    let Op::Report { node, tasks, migrations, images, .. } = op else { return };
+    let node = &*node;
+    tasks.retain(|report| state.task(&report.task).is_some_and(|task| task.node.as_ref() == Some(node)));
+    migrations.retain(|report| {
+        state.migration(report.migration).is_some_and(|m| m.source == *node || m.target == *node)
+    });
+    images.retain(|report| images::key(state, report).is_some());
 }
 
 /// Applies an entry without a command: raft's own, at the start of a term.
@@ -119,6 +134,13 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         }
         Op::SettleUpdate { workload, revision } => updates::settle(state, workload, *revision),
         Op::FailUpdate { workload, revision, failure } => updates::fail(state, workload, *revision, failure),
+        Op::NoteAccess { object, reason, message } => {
+            state.event(Severity::Info, object.clone(), reason, message.clone());
+            Ok(Reply::Done)
+        }
+        Op::LabelNode { node, changes } => nodes::label(state, node, changes),
+        Op::NoteSilence { node, session, silent } => nodes::note_silence(state, node, *session, *silent),
+        Op::SettleDrain { node, blocked } => nodes::settle_drain(state, node, blocked),
         Op::Cordon { node } => nodes::cordon(state, node),
         Op::Uncordon { node } => nodes::uncordon(state, node),
         Op::Drain { node } => nodes::drain(state, node),

@@ -2,10 +2,11 @@
 //! all that applying it needs, the leader's time included.
 
 use crate::level::Level;
+use crate::outcome::Blocked;
 use dray_model::assignment::{CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskReport};
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin, Subject};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
-use dray_model::node::{About, Capabilities};
+use dray_model::node::{About, Capabilities, LabelChanges};
 use dray_model::secret::{PutMode, SecretId, Values};
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::update::Failure;
@@ -22,12 +23,15 @@ pub struct Command {
     pub request_id: Option<String>,
     /// What to do.
     pub op: Op,
+    /// The user who asks, as their certificate names them. `None`: the cluster itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
 }
 
 impl Command {
     /// A command that needs no protection against repetition.
     pub fn new(now_ms: u64, op: Op) -> Command {
-        Command { now_ms, request_id: None, op }
+        Command { now_ms, request_id: None, op, by: None }
     }
 }
 
@@ -117,6 +121,22 @@ pub enum Op {
         dir: VolumeDir,
         /// The size of its file system.
         size_bytes: u64,
+    },
+    /// Notes that a user is about to enter an object or read its data. Only an event comes of it.
+    NoteAccess {
+        /// The event's object.
+        object: String,
+        /// The event's reason.
+        reason: String,
+        /// The event's message.
+        message: String,
+    },
+    /// Changes the labels of a node, whatever its agent says.
+    LabelNode {
+        /// The node.
+        node: NodeName,
+        /// What becomes of each label.
+        changes: LabelChanges,
     },
     /// Keeps new tasks away from a node.
     Cordon {
@@ -297,6 +317,15 @@ pub enum Op {
         /// The session that fell silent.
         session: u64,
     },
+    /// Notes that the leader misses a node's heartbeats, or hears them again.
+    NoteSilence {
+        /// The node.
+        node: NodeName,
+        /// The session whose heartbeats are meant.
+        session: u64,
+        /// Whether the heartbeats are missing.
+        silent: bool,
+    },
     /// What a node observed.
     Report {
         /// The node.
@@ -372,6 +401,13 @@ pub enum Op {
     ForceMigration {
         /// The migration, or any of a group.
         id: MigrationId,
+    },
+    /// Notes that a drain has nothing more to move.
+    SettleDrain {
+        /// The node.
+        node: NodeName,
+        /// The tasks that can't leave, and why.
+        blocked: Vec<Blocked>,
     },
     /// A checkpoint has not been taken in time.
     FailCheckpoint {

@@ -36,8 +36,11 @@ impl Level {
     pub const NETWORK: Level = Level(4);
     /// There are secrets, configurations and registries. A task may have several containers, with more settings.
     pub const SECRETS: Level = Level(5);
+    /// The log says who has entered a task, which tasks stand still, which nodes are silent, and how a drain ends. Users label
+    /// nodes. A node can neither name an image nor take another node's address.
+    pub const AUDIT: Level = Level(6);
     /// The highest level that this version knows.
-    pub const LATEST: Level = Level::SECRETS;
+    pub const LATEST: Level = Level::AUDIT;
 
     /// The level with a number, as another process gives it. Zero, as of one that doesn't know levels, is the first.
     pub fn of_number(number: u32) -> Level {
@@ -97,6 +100,10 @@ impl Op {
             Op::ApplyWorkload { spec, .. } => needed_by(spec),
             Op::ImportCheckpoint { subject, .. } => needed_by(&subject.spec),
             Op::PauseTask { .. } => Level::SECRETS,
+            Op::NoteAccess { .. }
+            | Op::LabelNode { .. }
+            | Op::NoteSilence { .. }
+            | Op::SettleDrain { .. } => Level::AUDIT,
             Op::ScaleWorkload { .. }
             | Op::RestartWorkload { .. }
             | Op::DeleteWorkload { .. }

@@ -260,6 +260,23 @@ impl Tracker {
         ready.filter(|node| !is_heard(node)).map(|node| node.name.clone()).collect()
     }
 
+    /// The commands that tell users which nodes are silent. They come before a node's lease ends and its tasks are frozen.
+    pub fn silences(&self, state: &State, now_ms: u64) -> Vec<Op> {
+        let news = |node: &Node| {
+            let session = self.sessions.get(&node.name).filter(|session| !session.lost)?;
+            let is_late = now_ms.saturating_sub(session.heard_ms) >= self.timing.lease_ms / 4 * 3;
+            // An election is no word from a node.
+            let silent = is_late || (node.silent && session.since_ms.is_none());
+            (silent != node.silent).then(|| Op::NoteSilence {
+                node: node.name.clone(),
+                session: session.number,
+                silent,
+            })
+        };
+        let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
+        ready.filter(|_| state.level() >= Level::AUDIT).filter_map(news).collect()
+    }
+
     /// How long ago this leader heard from a node, if it did.
     pub fn age_ms(&self, node: &NodeName, now_ms: u64) -> Option<u64> {
         let heard = |session: &&Session| !session.lost && session.since_ms.is_some();

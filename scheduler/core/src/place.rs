@@ -5,13 +5,15 @@
 
 mod moving;
 mod ranking;
+mod shortage;
 mod tally;
 mod terms;
 
-pub(crate) use moving::{Aim, check_leaves, check_move_within, check_moves, has_nothing_to_carry};
+pub(crate) use moving::{Aim, check_leaves, check_move_within, check_moves, has_nothing_to_carry, to_drain};
 pub use moving::{Move, Wish, check_move, choose};
 pub(crate) use ranking::siblings;
 pub use ranking::{Ranking, Room};
+pub(crate) use shortage::{shortage, way_to_room};
 pub use tally::Tally;
 pub(crate) use terms::checkpoint_terms;
 

@@ -20,7 +20,7 @@ mod words;
 mod write;
 
 pub use addresses::Addresses;
-pub use events::{EVENTS_KEPT, Events};
+pub use events::Events;
 pub use grants::{Grant, Grants};
 pub use migrations::{FINISHED_KEPT, Migrations};
 pub(crate) use requests::Known;
@@ -97,6 +97,8 @@ pub struct State {
     restoring: BTreeSet<TaskId>,
     changes: Vec<Change>,
     concerned: Concerned,
+    /// The user whose command is being applied.
+    user: Option<String>,
 }
 
 impl State {
@@ -139,6 +141,7 @@ impl State {
             tables,
             changes: Vec::new(),
             concerned: Concerned::default(),
+            user: None,
         }
     }
 

@@ -4,7 +4,7 @@ use super::Api;
 use super::error::{of_refusal, relayed};
 use super::stream::{Boxed, relay};
 use crate::agents::{MESSAGE_MAX, peer};
-use dray_model::ids::NodeName;
+use dray_model::ids::{NodeName, TaskId};
 use dray_proto::v1::containers_client::ContainersClient;
 use dray_proto::v1::peer_client::PeerClient;
 use scheduler_core::waiting::reason;
@@ -20,6 +20,14 @@ pub(super) struct Line {
 }
 
 impl Api {
+    /// The line to a task that the user is about to enter. An event says who enters it, and how.
+    pub(super) async fn enter(&self, task: &str, reason: &str, message: String) -> Result<Line, Status> {
+        let line = self.line_to(task).await?;
+        let task: TaskId = super::error::parsed(task, "task")?;
+        self.note_access(format!("task/{task}"), reason, message).await?;
+        Ok(line)
+    }
+
     pub(super) async fn line_to(&self, task: &str) -> Result<Line, Status> {
         let (node, address) = self.read(|state| owner(state, task)).await??;
         Ok(Line { channel: self.agents.channel(&node, address)?, node })

@@ -59,8 +59,8 @@ impl Checkpoints for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListCheckpointsResponse>, Status> {
-        let selector = Selector::parse(&request.into_inner().label_selector)?;
-        let list = self.read(|state| {
+        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let list = self.read_list(request.get_ref(), |state| {
             let shown = state.checkpoints().values().filter(|c| !c.deleted);
             let selected = shown.filter(|c| selector.selects(&c.subject.labels));
             let checkpoints = selected.map(|checkpoint| checkpoint.clone().into()).collect();
@@ -109,6 +109,7 @@ impl Checkpoints for Api {
     ) -> Result<Response<Self::ExportStream>, Status> {
         let name: CheckpointName = parsed(&request.into_inner().name, "name")?;
         let (node, address, digest) = self.read(|state| sender(state, &name)).await?.map_err(of_refusal)?;
+        self.note_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
         let request = wire::FetchCheckpointRequest { name: name.into(), digest };
         let answer = self.agents.of(&node, address)?.export_checkpoint(request).await;
         let chunks = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();

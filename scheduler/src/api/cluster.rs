@@ -33,9 +33,9 @@ impl Cluster for Api {
 
     async fn list_events(
         &self,
-        _: Request<wire::ListRequest>,
+        request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListEventsResponse>, Status> {
-        let list = self.read(|state| wire::ListEventsResponse {
+        let list = self.read_list(request.get_ref(), |state| wire::ListEventsResponse {
             events: state.events().iter().cloned().map(Into::into).collect(),
             index: state.applied(),
         });

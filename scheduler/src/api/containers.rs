@@ -1,7 +1,6 @@
 //! The service `Containers`. Every call is passed on to the agent of the task's node.
 
 use super::Api;
-use super::agents::Line;
 use super::error::missing;
 use super::stream::{Boxed, joined};
 use dray_model::{Task, TaskPhase};
@@ -34,7 +33,7 @@ impl Containers for Api {
         let Some(wire::attach_request::Message::Start(start)) = &first.message else {
             return Err(missing("start"));
         };
-        let line = self.line_to(&start.task).await?;
+        let line = self.enter(&start.task, "Attach", "to its input and output".into()).await?;
         line.relay(line.containers().attach(joined(first, input)).await)
     }
 
@@ -42,7 +41,8 @@ impl Containers for Api {
         &self,
         request: Request<wire::CopyOutRequest>,
     ) -> Result<Response<Self::CopyOutStream>, Status> {
-        let line = self.line_to_container(request.get_ref().container.as_ref()).await?;
+        let wire::CopyOutRequest { container, path, .. } = request.get_ref();
+        let line = self.enter(task_of(container.as_ref())?, "CopyOut", path.clone()).await?;
         line.relay(line.containers().copy_out(request.into_inner()).await)
     }
 
@@ -55,7 +55,7 @@ impl Containers for Api {
         let Some(wire::copy_in_request::Message::Start(start)) = &first.message else {
             return Err(missing("start"));
         };
-        let line = self.line_to_container(start.container.as_ref()).await?;
+        let line = self.enter(task_of(start.container.as_ref())?, "CopyIn", start.path.clone()).await?;
         line.relay(line.containers().copy_in(joined(first, input)).await)
     }
 
@@ -88,17 +88,15 @@ impl Containers for Api {
     }
 
     async fn commit(&self, request: Request<wire::CommitRequest>) -> Result<Response<wire::Image>, Status> {
-        let line = self.line_to_container(request.get_ref().container.as_ref()).await?;
+        let wire::CommitRequest { container, reference, .. } = request.get_ref();
+        let line =
+            self.enter(task_of(container.as_ref())?, "Commit", format!("to image {reference}")).await?;
         let image = line.answer(line.containers().commit(request.get_ref().clone()).await)?;
         self.announce_as(&request.get_ref().reference, line.node, image).await.map(Response::new)
     }
 }
 
 impl Api {
-    async fn line_to_container(&self, container: Option<&wire::ContainerRef>) -> Result<Line, Status> {
-        self.line_to(&container.ok_or_else(|| missing("container"))?.task).await
-    }
-
     /// Asks the node that has these tasks.
     async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
         let line = self.line_to(names.first().ok_or_else(|| missing("names"))?).await?;
@@ -106,6 +104,10 @@ impl Api {
             tokio::time::timeout(STATS_TIMEOUT, line.containers().stats(wire::StatsRequest { names })).await;
         line.answer(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))))
     }
+}
+
+fn task_of(container: Option<&wire::ContainerRef>) -> Result<&str, Status> {
+    Ok(&container.ok_or_else(|| missing("container"))?.task)
 }
 
 /// The running tasks that the names of tasks and workloads stand for: one list for each node.

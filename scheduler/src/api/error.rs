@@ -2,7 +2,7 @@
 
 use crate::cluster::{ProposeError, ReadError};
 use dray_proto::convert::Invalid;
-use dray_proto::status::{not_leader, with_reason};
+use dray_proto::status::{not_leader, of_agent, with_reason};
 use scheduler_core::Refusal;
 use scheduler_core::refusal::Kind;
 use tonic::{Code, Status};
@@ -70,7 +70,7 @@ pub fn missing(field: &str) -> Status {
 
 /// The message of a status that another process sent, as our own answer.
 pub fn relayed(status: &Status, from: &str) -> Status {
-    let message = format!("{from}: {}", status.message());
+    let message = format!("{from}: {}", of_agent(status));
     Status::with_details(status.code(), message, bytes::Bytes::copy_from_slice(status.details()))
 }
 

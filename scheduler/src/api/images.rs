@@ -5,6 +5,7 @@ use super::error::{missing, of_refusal, relayed};
 use super::{Api, WriteOptions, stream};
 use crate::clock::now_ms;
 use dray_model::Liveness;
+use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
 use dray_model::image::{PullPolicy, normalised};
 use dray_model::spec::Template;
@@ -19,6 +20,9 @@ use wire::images_server::Images;
 use wire::import_image_request::Message::Start;
 use wire::node_images_client::NodeImagesClient;
 
+/// How many names one archive may give.
+const IMPORTED_NAMES_MAX: usize = 1000;
+
 /// A node, and a client for its images.
 pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
 
@@ -32,9 +36,7 @@ impl Images for Api {
     ) -> Result<Response<wire::ImportImageResponse>, Status> {
         let mut archive = request.into_inner();
         let first = archive.message().await?.ok_or_else(|| missing("start"))?;
-        if !matches!(first.message, Some(Start(_))) {
-            return Err(missing("start"));
-        }
+        let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
         let receiver = self.read(receiver).await?;
         let (node, address) = receiver.ok_or_else(|| {
             with_reason(Code::Unavailable, "NoNode", "no node is ready to take the image; start an agent")
@@ -45,6 +47,9 @@ impl Images for Api {
             return Err(status);
         }
         let answer = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+        self.read(|state| check_names(state, &start, &answer.images))
+            .await?
+            .map_err(|problem| Status::failed_precondition(format!("{node} has answered with {problem}")))?;
         let mut images = Vec::new();
         for image in answer.images {
             images.push(self.announce(node.clone(), image).await?);
@@ -54,9 +59,9 @@ impl Images for Api {
 
     async fn list(
         &self,
-        _: Request<wire::ListRequest>,
+        request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListImagesResponse>, Status> {
-        let list = self.read(|state| {
+        let list = self.read_list(request.get_ref(), |state| {
             let images = state.images().values().map(|image| image.clone().into()).collect();
             wire::ListImagesResponse { images, index: state.applied() }
         });
@@ -139,6 +144,9 @@ impl Api {
 
     /// Tells the cluster that a node has the image that a user imported.
     pub(super) async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
+        // An answer is checked as a report is.
+        let (reference, digest) = (image.reference.clone(), image.digest.clone());
+        ImageReport::try_from(wire::ImageReport { reference, digest, ..Default::default() })?;
         let op = Op::ImportImage {
             node,
             reference: image.reference.clone(),
@@ -148,6 +156,25 @@ impl Api {
         let options = WriteOptions { request_id: String::new(), validate_only: false };
         let known = self.write(op, options, |state, _| state.images().get(&image.reference).cloned());
         Ok(known.await?.map_or(image, Into::into))
+    }
+}
+
+/// Refuses names that the user hasn't asked for: with them, the node that reads an archive could replace any image.
+fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
+    if images.len() > IMPORTED_NAMES_MAX {
+        return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
+    }
+    let names =
+        if asked.reference.is_empty() { &asked.names[..] } else { std::slice::from_ref(&asked.reference) };
+    let is_allowed = |image: &&wire::Image| match names {
+        [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
+        names => names.iter().any(|name| normalised(name) == image.reference),
+    };
+    match images.iter().find(|image| !is_allowed(image)) {
+        Some(other) => {
+            Err(format!("the name {:?}, which wasn't asked for; name the image with --name", other.reference))
+        }
+        None => Ok(()),
     }
 }
 
@@ -178,9 +205,11 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
     warnings
 }
 
-/// The ready node with the most free memory; of equals, the first.
+/// The ready node with the most free memory; of equals, the first. Hollow nodes have no kernel, and come last.
 pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-    let roomiest = ready.min_by_key(|node| (Reverse(state.free(node).memory_bytes), &node.name));
+    let roomiest = ready.min_by_key(|node| {
+        (node.about.capabilities.kernel.is_empty(), Reverse(state.free(node).memory_bytes), &node.name)
+    });
     roomiest.map(|node| (node.name.clone(), node.about.peer_address))
 }

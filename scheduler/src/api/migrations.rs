@@ -65,7 +65,7 @@ impl Migrations for Api {
         let wire::RebalanceRequest { moves_max, request_id, validate_only } = request.into_inner();
         let state = self.read(State::clone).await?;
         let plan = tokio::task::spawn_blocking(move || balance(state, now_ms(), moves_max)).await;
-        let Balance { moves: chosen, blocked } =
+        let Balance { moves: chosen, reasons, blocked } =
             plan.map_err(|error| Status::internal(error.to_string()))?.map_err(of_refusal)?;
         let op = Op::Rebalance { moves_max, chosen };
         let options = WriteOptions { request_id, validate_only };
@@ -79,6 +79,7 @@ impl Migrations for Api {
             wire::RebalanceResponse {
                 migrations: self.rendered(state, &ids),
                 loads: loads.collect(),
+                reasons: reasons.into_iter().map(|(task, reason)| (task.into(), reason)).collect(),
                 blocked: blocked.into_iter().map(render_blocked).collect(),
             }
         });
@@ -95,8 +96,8 @@ impl Migrations for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
-        let selector = Selector::parse(&request.into_inner().label_selector)?;
-        let list = self.read(|state| {
+        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let list = self.read_list(request.get_ref(), |state| {
             let labels = |m: &dray_model::Migration| labels_of(state, &m.task.workload);
             let selected = state.migrations().values().filter(|m| selector.selects(&labels(m)));
             let migrations = selected.map(|m| self.transfers.render(m)).collect();

@@ -6,6 +6,7 @@
 //! file, and one name in [`Api::add_to`].
 
 mod agents;
+mod audit;
 mod checkpoints;
 mod cluster;
 mod containers;
@@ -26,10 +27,11 @@ mod watch;
 mod workloads;
 
 use crate::agents::Agents;
-use crate::auth::users_only;
+use crate::auth::{nodes_only, users_only};
 use crate::clock::now_ms;
 use crate::cluster::Cluster;
 use crate::transfers::Transfers;
+use audit::PerUser;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Reply, State, apply};
@@ -51,6 +53,8 @@ use wire::workloads_server::WorkloadsServer;
 
 /// Most bytes of one request.
 const REQUEST_MAX: usize = 4 << 20;
+/// Most bytes of a request that only names something.
+pub const SHORT_REQUEST_MAX: usize = 16 << 10;
 
 /// What every service of the API works with.
 #[derive(Debug, Clone)]
@@ -58,31 +62,44 @@ pub struct Api {
     cluster: Cluster,
     agents: Agents,
     transfers: Transfers,
+    /// The user whose request is being served.
+    user: Option<String>,
 }
 
 impl Api {
     /// The API over a cluster; `credentials` are for the agents.
     pub fn new(cluster: Cluster, credentials: Credentials, transfers: Transfers) -> Api {
-        Api { cluster, agents: Agents::new(credentials), transfers }
+        Api { cluster, agents: Agents::new(credentials), transfers, user: None }
     }
 
     /// Adds all services. They are for users only, but for the one from which nodes fetch secrets.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($server:ident),+) => {$(
-                let server = $server::new(self.clone()).max_decoding_message_size(REQUEST_MAX);
+                let serve = |api| $server::new(api).max_decoding_message_size(REQUEST_MAX);
+                let server = PerUser { api: self.clone(), serve };
                 routes.add_service(InterceptedService::new(server, users_only));
             )+};
         }
         add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
         add!(ClusterServer, ContainersServer, VolumesServer, RegistriesServer, SecretsServer);
-        routes.add_service(NodeSecretsServer::new(self.clone()));
+        let secrets = NodeSecretsServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_MAX);
+        routes.add_service(InterceptedService::new(secrets, nodes_only));
     }
 
     /// Reads the state as of now or later.
     async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
         self.cluster.settle().await?;
         Ok(self.cluster.handle().view(read))
+    }
+
+    /// Reads the state for a list. A caller who is content with what is last known needs no leader.
+    async fn read_list<T>(
+        &self,
+        request: &wire::ListRequest,
+        read: impl FnOnce(&State) -> T,
+    ) -> Result<T, Status> {
+        if request.last_known { Ok(self.cluster.handle().view(read)) } else { self.read(read).await }
     }
 
     /// Writes and then reads; with `validate_only`, in a copy of the state
@@ -98,7 +115,7 @@ impl Api {
         }
         let request_id = Some(options.request_id).filter(|id| !id.is_empty());
         let request_id = request_id.unwrap_or_else(|| self.cluster.new_request_id());
-        let accepted = self.cluster.propose(op, Some(request_id)).await?;
+        let accepted = self.cluster.propose(op, Some(request_id), self.user.clone()).await?;
         Ok(self.cluster.handle().view(|state| read(state, accepted.reply)))
     }
 }

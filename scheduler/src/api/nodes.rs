@@ -9,6 +9,8 @@ use super::{Api, WriteOptions, gone};
 use dray_model::Node;
 use dray_model::ids::NodeName;
 use dray_model::spec::Labels;
+use dray_model::validate::label_violations;
+use dray_proto::convert::Invalid;
 use dray_proto::v1 as wire;
 use scheduler_core::waiting::Reasons;
 use scheduler_core::{Change, Op, Refusal, Reply, State};
@@ -31,8 +33,8 @@ impl Nodes for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListNodesResponse>, Status> {
-        let selector = Selector::parse(&request.into_inner().label_selector)?;
-        let list = self.read(|state| {
+        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let list = self.read_list(request.get_ref(), |state| {
             let selected = state.nodes().values().filter(|node| selector.selects(&node.about.labels));
             let nodes = selected.map(|node| render_node(state, node)).collect();
             wire::ListNodesResponse { nodes, index: state.applied() }
@@ -53,6 +55,18 @@ impl Nodes for Api {
 
     async fn uncordon(&self, request: Request<wire::NodeRequest>) -> Result<Response<wire::Node>, Status> {
         self.write_node(request.into_inner(), |node| Op::Uncordon { node }).await
+    }
+
+    async fn label(&self, request: Request<wire::LabelNodeRequest>) -> Result<Response<wire::Node>, Status> {
+        let wire::LabelNodeRequest { node, set, remove } = request.into_inner();
+        let named = remove.iter().map(|key| (key.clone(), String::new())).chain(set.clone());
+        let violations = label_violations(&named.collect());
+        if !violations.is_empty() {
+            return Err(Invalid { violations }.into());
+        }
+        let set = set.into_iter().map(|(key, value)| (key, Some(value)));
+        let changes = remove.into_iter().map(|key| (key, None)).chain(set).collect();
+        self.write_node(node.unwrap_or_default(), |node| Op::LabelNode { node, changes }).await
     }
 
     async fn delete(

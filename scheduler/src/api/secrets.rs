@@ -69,6 +69,7 @@ impl Secrets for Api {
         let source = Source::try_from(request.into_inner())?;
         let values = self.read(|state| Some(state.secret(&source.id)?.values.clone())).await?;
         let content = self.content(&source, values)?;
+        self.note_access(source.id.to_string(), "Reveal", source.reference()).await?;
         tracing::info!(%user, "reveal {} {}", source.id.kind, source.reference());
         Ok(Response::new(content))
     }

@@ -10,7 +10,8 @@ use super::{Api, WriteOptions, gone};
 use crate::clock::now_ms;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::spec::{Container, Labels};
-use dray_model::{Task, Workload};
+use dray_model::task::Motion;
+use dray_model::{MigrationPhase, Task, TaskPhase, Workload};
 use dray_proto::v1 as wire;
 use scheduler_core::waiting::Reasons;
 use scheduler_core::{Change, Op, Refusal, State};
@@ -42,8 +43,8 @@ impl Tasks for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListTasksResponse>, Status> {
-        let selector = Selector::parse(&request.into_inner().label_selector)?;
-        let list = self.read(|state| {
+        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let list = self.read_list(request.get_ref(), |state| {
             let labels = |task: &Task| labels_of(state, &task.id.workload);
             let selected = state.tasks().values().filter(|task| selector.selects(&labels(task)));
             let mut reasons = Reasons::new(state);
@@ -76,7 +77,9 @@ impl Tasks for Api {
         let mut input = request.into_inner();
         let first = input.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = &first.message else { return Err(missing("start")) };
-        let line = self.line_to(&start.task).await?;
+        // The arguments stay out of the event, because they may hold passwords.
+        let program = start.command.first().cloned().unwrap_or_default();
+        let line = self.enter(&start.task, "Exec", program).await?;
         line.relay(line.peer().exec(joined(first, input)).await)
     }
 
@@ -88,7 +91,7 @@ impl Tasks for Api {
         let first = input.message().await?.and_then(|first| first.message);
         let Some(wire::forward_request::Message::Start(start)) = first else { return Err(missing("start")) };
         let task = self.read(|state| reachable(state, &start.to)).await??.to_string();
-        let line = self.line_to(&task).await?;
+        let line = self.enter(&task, "Forward", format!("port {}", start.port)).await?;
         let start = wire::ForwardStart { to: task, ..start };
         let first = wire::ForwardRequest { message: Some(wire::forward_request::Message::Start(start)) };
         line.relay(line.peer().forward(joined(first, input)).await)
@@ -161,6 +164,8 @@ impl Watched for WatchedTasks {
             match change {
                 Change::Task(id) => drop(touched.insert(id.clone())),
                 Change::Workload(name) => touched.extend(state.tasks_of(name).map(|task| task.id.clone())),
+                Change::Node(name) => touched.extend(state.tasks_on(name).map(|task| task.id.clone())),
+                Change::Migration(id) => touched.extend(state.migration(*id).map(|m| m.task.clone())),
                 _ => {}
             }
         }
@@ -197,8 +202,19 @@ pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reaso
         message,
         image_progress: awaited.map(|_| wire::ImageProgress::default()),
         seated: state.is_seated(task),
+        motion: wire::Motion::from(motion(state, task)).into(),
+        silent: task.node.as_ref().and_then(|node| state.node(node)).is_some_and(|node| node.silent),
         containers: render_containers(state, task),
         ..task.clone().into()
+    }
+}
+
+/// The record of a move may know that a task stands still before the task's node says so.
+fn motion(state: &State, task: &Task) -> Motion {
+    match task.migration.and_then(|id| state.migration(id)).map(|migration| migration.phase) {
+        _ if task.observed.phase != TaskPhase::Running => Motion::Free,
+        Some(MigrationPhase::Frozen | MigrationPhase::Restored | MigrationPhase::Committed) => Motion::Frozen,
+        _ => task.observed.motion,
     }
 }
 

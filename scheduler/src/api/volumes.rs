@@ -22,9 +22,9 @@ impl Volumes for Api {
 
     async fn list(
         &self,
-        _: Request<wire::ListRequest>,
+        request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListVolumesResponse>, Status> {
-        let list = self.read(|state| {
+        let list = self.read_list(request.get_ref(), |state| {
             let volumes = state.volumes().records().values().map(|volume| render(state, volume)).collect();
             wire::ListVolumesResponse { volumes, index: state.applied() }
         });
@@ -64,6 +64,7 @@ impl Volumes for Api {
     ) -> Result<Response<Self::ExportStream>, Status> {
         let id: VolumeId = parsed(&request.into_inner().name, "name")?;
         let (node, address, dir) = self.read(|state| home(state, &id)).await?.map_err(of_refusal)?;
+        self.note_access(format!("volume/{id}"), "Export", format!("from {node}")).await?;
         let request = wire::ExportVolumeRequest { dir: dir.to_string() };
         let answer = self.agents.of(&node, address)?.export_volume(request).await;
         let chunks = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();

@@ -71,8 +71,8 @@ impl Workloads for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListWorkloadsResponse>, Status> {
-        let selector = Selector::parse(&request.into_inner().label_selector)?;
-        let list = self.read(|state| {
+        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let list = self.read_list(request.get_ref(), |state| {
             let selected = state.workloads().values().filter(|w| selector.selects(&w.labels));
             let workloads = selected.map(|workload| render_workload(state, workload)).collect();
             wire::ListWorkloadsResponse { workloads, index: state.applied() }
@@ -107,7 +107,11 @@ impl Workloads for Api {
         let op =
             Op::ScaleWorkload { name: name.clone(), replicas: request.replicas, etag: given(request.etag) };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let scaled = self.write(op, options, |state, _| workload_named(state, &name)).await?;
+        let warned = |state: &State, reply| {
+            let wire::ApplyWorkloadResponse { workload, warnings, .. } = applied(state, &name, reply);
+            workload.map(|workload| wire::Workload { warnings, ..workload })
+        };
+        let scaled = self.write(op, options, warned).await?;
         Ok(Response::new(scaled.ok_or_else(|| gone(name.as_str()))?))
     }
 
@@ -241,6 +245,7 @@ pub(super) fn render_workload(state: &State, workload: &Workload) -> wire::Workl
         runs: workload.runs.clone().into_iter().map(Into::into).collect(),
         succeeded: count(tasks().filter(|task| state.is_done(task) && has_succeeded(task)).count()),
         next_run_ms: next_run_ms(workload),
+        warnings: Vec::new(),
         service_ip: workload.service_ip.map(|ip| ip.to_string()).unwrap_or_default(),
     }
 }

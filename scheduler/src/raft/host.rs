@@ -89,7 +89,7 @@ pub enum HostError {
 }
 
 enum Input {
-    Propose(Command, oneshot::Sender<Result<Applied, NotServed>>),
+    Propose(Box<Command>, oneshot::Sender<Result<Applied, NotServed>>),
     Read(oneshot::Sender<Result<u64, NotServed>>),
     Step(Vec<u8>),
     Transfer(u64),
@@ -186,7 +186,7 @@ impl Handle {
     /// Says whether it was certainly not done.
     pub async fn propose(&self, command: Command) -> Result<Applied, NotServed> {
         let (answer, answered) = oneshot::channel();
-        self.inbox.send(Input::Propose(command, answer)).await.map_err(|_| NotServed::NotLeader)?;
+        self.inbox.send(Input::Propose(command.into(), answer)).await.map_err(|_| NotServed::NotLeader)?;
         answered.await.unwrap_or(Err(NotServed::Unknown))
     }
 
@@ -309,7 +309,7 @@ impl Host {
             match input {
                 Input::Propose(command, answer) => {
                     let now_ms = shared.now_ms(replica.state());
-                    self.propose(replica, &Command { now_ms, ..command }, answer);
+                    self.propose(replica, &Command { now_ms, ..*command }, answer);
                 }
                 Input::Read(answer) => readers.push(answer),
                 Input::Transfer(to) => replica.transfer_leader(to),

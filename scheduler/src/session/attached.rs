@@ -14,7 +14,7 @@ use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use scheduler_core::apply::is_known;
+use scheduler_core::apply::{drop_foreign, is_known};
 use scheduler_core::assignment::{assignment_with, lacks_images, news};
 use scheduler_core::liveness::Beat;
 use scheduler_core::{Command, Level, State};
@@ -30,6 +30,8 @@ type Queue = mpsc::Sender<Answer>;
 
 /// Where an image that the node lacks can be fetched from changes without being news: it is looked up this often.
 const LOOK: Duration = Duration::from_secs(2);
+/// How many reports of one node may be on their way into the log, however urgent they are.
+const PROPOSALS_MAX: usize = 16;
 
 /// One attached agent.
 pub(super) struct Attached {
@@ -170,8 +172,12 @@ impl Attached {
     }
 
     fn propose_reports(&mut self) {
+        if self.proposals.len() >= PROPOSALS_MAX {
+            return;
+        }
         let under_way = !self.proposals.is_empty();
-        let Some(op) = self.waiting.take(&self.name, self.session, under_way) else { return };
+        let Some(mut op) = self.waiting.take(&self.name, self.session, under_way) else { return };
+        self.cluster.handle().view(|state| drop_foreign(state, &mut op));
         // What is under way may say something else than the state and this report do.
         if !under_way && self.cluster.handle().view(|state| is_known(state, &op)) {
             return;

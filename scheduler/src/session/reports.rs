@@ -7,14 +7,23 @@
 use dray_model::assignment::{
     CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskReport,
 };
+use dray_model::event::shorten;
 use dray_model::migration::Milestone;
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::Invalid;
 use dray_proto::v1 as wire;
+use prost::Message as _;
 use scheduler_core::Op;
 
 /// Images that one entry of the log tells of. No node has so many.
 const IMAGES_MAX: usize = 10_000;
+/// How many bytes of reports may wait. A node that says more loses its session.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+/// How much is kept of what a node says about a task.
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// How much is kept of why a move or a checkpoint has failed. The end of CRIU's log is part of that.
+const FAILURE_BYTES_MAX: usize = 16 << 10;
+const DIGEST_BYTES_MAX: usize = 256;
 
 /// Reports that are not in the log yet.
 #[derive(Debug, Default)]
@@ -27,6 +36,7 @@ pub(super) struct Waiting {
     discarded_volumes: Vec<VolumeDir>,
     copies: Vec<CopyReport>,
     urgent: bool,
+    bytes: usize,
 }
 
 impl Waiting {
@@ -34,10 +44,19 @@ impl Waiting {
     ///
     /// # Errors
     /// Names the field that is wrong; nothing was added.
-    pub(super) fn add(&mut self, report: wire::Report) -> Result<(), Invalid> {
+    pub(super) fn add(&mut self, mut report: wire::Report) -> Result<(), Invalid> {
+        shorten_texts(&mut report);
+        let bytes = self.bytes + report.encoded_len();
+        if bytes > WAITING_BYTES_MAX {
+            return Err(Invalid::field(
+                "report",
+                format!("more than {WAITING_BYTES_MAX} bytes wait for the log"),
+            ));
+        }
         let tasks = report.tasks.into_iter().map(TaskReport::try_from).collect::<Result<Vec<_>, _>>()?;
         let migrations = report.migrations.into_iter().map(MigrationReport::try_from);
-        let migrations = migrations.collect::<Result<Vec<_>, _>>()?;
+        let mut migrations = migrations.collect::<Result<Vec<_>, _>>()?;
+        migrations.iter_mut().for_each(|report| report.figures.bound());
         let checkpoints = report.checkpoints.into_iter().map(CheckpointReport::try_from);
         let checkpoints = checkpoints.collect::<Result<Vec<_>, _>>()?;
         let images = report.images.into_iter().map(ImageReport::try_from).collect::<Result<Vec<_>, _>>()?;
@@ -50,6 +69,7 @@ impl Waiting {
         let copies = report.copies.into_iter().map(CopyReport::try_from).collect::<Result<Vec<_>, _>>()?;
         self.urgent |= migrations.iter().any(|report| holds_up_a_task(&report.milestone));
         self.urgent |= checkpoints.iter().any(|report| may_hold_up_a_task(&report.news));
+        self.bytes = bytes;
         self.tasks.extend(tasks);
         self.migrations.extend(migrations);
         self.images.extend(images);
@@ -87,6 +107,23 @@ impl Waiting {
             && !self.all_checkpoints
             && self.discarded_volumes.is_empty()
             && self.copies.is_empty()
+    }
+}
+
+/// Shortens every free text that would go into the replicated state.
+fn shorten_texts(report: &mut wire::Report) {
+    use wire::checkpoint_report::News;
+    report.tasks.iter_mut().for_each(|task| shorten(&mut task.message, MESSAGE_BYTES_MAX));
+    report.migrations.iter_mut().for_each(|migration| shorten(&mut migration.failure, FAILURE_BYTES_MAX));
+    for news in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.news.as_mut()) {
+        match news {
+            News::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
+            News::Held(digest) => shorten(digest, DIGEST_BYTES_MAX),
+            News::Taken(taken) => {
+                taken.file.iter_mut().for_each(|file| shorten(&mut file.digest, DIGEST_BYTES_MAX))
+            }
+            News::Dropped(_) => {}
+        }
     }
 }
 
@@ -163,6 +200,19 @@ mod tests {
         let said = waiting.take(&node, 7, false);
         assert!(matches!(said, Some(Op::Report { all_checkpoints: true, .. })), "{said:?}");
         assert_eq!(waiting.take(&node, 7, false), None);
+    }
+
+    #[test]
+    fn a_long_reason_arrives_whole_and_a_flood_does_not() {
+        let failed = |failure: &str| {
+            let mut report = milestone(wire::Milestone::Failed);
+            report.migrations[0].failure = failure.into();
+            report
+        };
+        let (mut waiting, failure) = (Waiting::default(), "ü".repeat(4000));
+        waiting.add(failed(&failure)).unwrap();
+        assert!((0..2000).any(|_| waiting.add(failed(&failure)).is_err()));
+        assert_eq!(waiting.migrations[0].milestone, Milestone::Failed { failure });
     }
 
     #[test]

@@ -122,3 +122,20 @@ async fn a_channel_leads_to_nobody_else() {
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_did_it_is_known_after_all_schedulers_were_killed() {
+    let mut lab = Lab::start();
+    let follower = lab.follower().await;
+    for (user, replicas) in [("ann", 1), ("bob", 2)] {
+        let channel = lab.channel_as(&format!("dray://user/{user}"), follower);
+        WorkloadsClient::new(channel).apply(workload("redis", replicas)).await.unwrap();
+    }
+    lab.ids().into_iter().for_each(|id| lab.kill(id));
+    lab.ids().into_iter().for_each(|id| lab.run(id));
+    let mut client = wire::cluster_client::ClusterClient::new(lab.admin(lab.leader().await));
+    let events = client.list_events(wire::ListRequest::default()).await.unwrap().into_inner().events;
+    let events = events.iter().filter(|event| !event.by.is_empty());
+    let told: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
+    assert_eq!(told, ["Created by ann", "Updated by bob"]);
+}

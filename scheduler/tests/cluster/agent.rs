@@ -1,8 +1,10 @@
 //! An agent that only talks.
 
-use crate::lab::{Lab, PATIENCE, until};
+use crate::lab::{Lab, PATIENCE};
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_proto::v1 as wire;
+use scheduler_core::codec::encode_command;
+use scheduler_core::{Command, Op};
 use std::net::Ipv4Addr;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -10,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use wire::agent_message::Message as Said;
 use wire::agent_session_client::AgentSessionClient;
-use wire::images_client::ImagesClient;
+use wire::raft_client::RaftClient;
 use wire::scheduler_message::Message as Heard;
 
 /// An attached agent that only talks.
@@ -38,7 +40,7 @@ pub(crate) fn hello(name: &str) -> wire::Hello {
             pids: Some(10_000),
             disk_bytes: None,
         }),
-        peer_address: "127.0.0.1:7100".into(),
+        peer_address: format!("127.0.1.{}:7100", number.unwrap_or_default()),
         underlay_ip: underlay(number.unwrap_or_default()).to_string(),
         capabilities: Some(wire::Capabilities { criu: "4.2.1".into(), ..Default::default() }),
         protocol: dray_proto::AGENT_PROTOCOL,
@@ -80,20 +82,8 @@ impl FakeAgent {
         let (leader, name) = (lab.leader().await, hello.name.clone());
         let holder = format!("dray://node/{name}");
         let agent = FakeAgent::attach_as(lab, leader, &holder, hello).await.unwrap();
-        agent.report_image().await;
-        until("the image to be known", || async {
-            let list = ImagesClient::new(lab.admin(leader)).list(wire::ListRequest::default()).await.ok()?;
-            list.into_inner().images.iter().any(|i| i.nodes.contains(&name)).then_some(())
-        })
-        .await;
+        import_image(lab, leader, &name).await;
         agent
-    }
-
-    /// Says that the node has the image that [`crate::lab::workload`] needs.
-    async fn report_image(&self) {
-        let digest = format!("sha256:{}", "0".repeat(64));
-        let image = wire::ImageReport { reference: "redis:7".into(), digest, size_bytes: 1, removed: false };
-        self.say(Said::Report(wire::Report { images: vec![image], ..Default::default() })).await;
     }
 
     pub(crate) async fn say(&self, message: Said) {
@@ -141,4 +131,14 @@ impl FakeAgent {
         let report = wire::Report { tasks: tasks.collect(), ..Default::default() };
         self.say(Said::Report(report)).await;
     }
+}
+
+/// Writes what a scheduler writes when a node has imported the image that [`crate::lab::workload`] needs.
+async fn import_image(lab: &Lab, leader: u64, node: &str) {
+    let digest = format!("sha256:{}", "0".repeat(64));
+    let op =
+        Op::ImportImage { node: node.parse().unwrap(), reference: "redis:7".into(), digest, size_bytes: 1 };
+    let command = encode_command(&Command::new(0, op)).unwrap().into();
+    let mut raft = RaftClient::new(lab.channel_as("dray://scheduler/1", leader));
+    raft.propose(wire::ProposeRequest { command }).await.unwrap();
 }

@@ -156,6 +156,12 @@ impl Lab {
         assert!(Command::new("kill").args(["-s", name, &process]).status().unwrap().success());
     }
 
+    /// The most memory that a scheduler has had.
+    pub(crate) fn peak_memory_kib(&self, id: u64) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.processes[&id].id())).unwrap();
+        status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap().parse().unwrap()
+    }
+
     /// What a scheduler wrote to its log.
     pub(crate) fn log(&self, id: u64) -> String {
         fs::read_to_string(self.path(&format!("{id}.log"))).unwrap_or_default()

@@ -5,6 +5,7 @@
 mod access;
 mod agent;
 mod lab;
+mod limits;
 mod moves;
 mod places;
 mod recovery;

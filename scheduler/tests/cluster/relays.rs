@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -50,9 +50,9 @@ impl FakePeer {
         let credentials = Credentials::load(&lab.certificate(&format!("dray://node/{name}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
-        let mut server = Server::builder().tls_config(credentials.server()).unwrap();
+        let mut server = Server::builder();
         let served = server.add_service(PeerServer::new(self.clone()));
-        tokio::spawn(served.serve_with_incoming(TcpListenerStream::new(listener)));
+        tokio::spawn(served.serve_with_incoming(credentials.incoming(listener).unwrap()));
         wire::Hello { peer_address, ..hello(name) }
     }
 }
@@ -380,4 +380,18 @@ async fn a_checkpoint_s_file_goes_to_a_node_and_comes_back() {
     assert_eq!((unknown.code(), reason(&unknown).as_str()), (Code::NotFound, "UnknownCheckpoint"));
     let nameless = client.import(tokio_stream::iter([chunk()])).await.unwrap_err();
     assert_eq!(details(&nameless).violations[0].field, "name");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_gives_an_import_no_name_of_its_own() {
+    let (lab, _peer, _agent) = with_task().await;
+    let mut client = ImagesClient::new(lab.admin(lab.leader().await));
+    for start in [
+        wire::ImportStart { reference: "shop:1".into(), ..Default::default() },
+        wire::ImportStart { names: vec!["shop:1".into()], ..Default::default() },
+    ] {
+        let archive = tokio_stream::iter([wire::ImportImageRequest { message: Some(Part::Start(start)) }]);
+        let refused = client.import(archive).await.unwrap_err();
+        assert!(refused.message().contains("\"size:0\", which wasn't asked for"), "{refused}");
+    }
 }

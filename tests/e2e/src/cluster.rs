@@ -565,8 +565,9 @@ impl Cluster {
     /// When there is none within 20 s.
     pub fn leader_after(&self, killed: &str) -> Result<String> {
         wait::until("a leader", Duration::from_secs(20), || {
-            let text = self.ctl(&["cluster", "status", "-o", "json"])?;
-            let status: serde_json::Value = serde_json::from_str(&text)?;
+            // The exit code is 1 while a scheduler or a node is missing.
+            let output = self.ctl_output(&["cluster", "status", "-o", "json"], b"")?;
+            let status: serde_json::Value = serde_json::from_slice(&output.stdout)?;
             let schedulers = status["schedulers"].as_array().context("no schedulers in the status")?;
             let leaders = schedulers.iter().filter(|scheduler| scheduler["leader"] == true);
             let mut names =

@@ -132,7 +132,7 @@ impl User {
         for (node, order) in self.missed.clone() {
             let op = Op::DeleteNode { node: name(node), force: true };
             let request_id = Some(format!("delete-{node}-{order}"));
-            let number = self.ask(Some(Command { now_ms: 0, request_id, op }), fabric);
+            let number = self.ask(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
             self.deleting.insert(number, node);
         }
     }
@@ -221,7 +221,7 @@ impl User {
         labels.insert("count".into(), count.to_string());
         let name = workload("ledger");
         let op = Op::ApplyWorkload { name, labels, spec: Box::new(spec(0, 0, "restart")), etag: None };
-        let command = Command { now_ms: 0, request_id: Some(format!("ledger-{count}")), op };
+        let command = Command { now_ms: 0, request_id: Some(format!("ledger-{count}")), op, by: None };
         let number = self.ask(Some(command), fabric);
         self.writing = Some((number, fabric.now_ms));
     }
@@ -229,7 +229,7 @@ impl User {
     /// Asks once; whatever comes of it will do.
     fn order(&mut self, op: Op, fabric: &mut Fabric) {
         let request_id = Some(format!("order-{}", self.number));
-        self.ask(Some(Command { now_ms: 0, request_id, op }), fabric);
+        self.ask(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
     }
 
     fn ask(&mut self, command: Option<Command>, fabric: &mut Fabric) -> u64 {

@@ -135,7 +135,7 @@ struct UpArgs {
     /// How many nodes; 3 if not given
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u8>,
-    /// How many hollow nodes to add. Schedulers treat a hollow node like any other, but it runs nothing. Workloads for hollow nodes use the image hollow:1
+    /// How many hollow nodes to add. Schedulers treat a hollow node like any other, but it runs nothing. Workloads for hollow nodes use any image that you have imported
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=20_000))]
     hollow: Option<u32>,
     /// How much processor time each node offers; 2000m if not given
@@ -196,6 +196,11 @@ pub(crate) async fn run(args: &Args, out: &mut Out) -> Result<ExitCode> {
 async fn bring_up(dir: &Path, args: &UpArgs, out: &mut Out) -> Result<()> {
     let start = Instant::now();
     let programs = Programs::beside_this_one()?;
+    if !args.label.is_empty() && Cluster::open(dir)?.is_some() {
+        out.warning(
+            "--label counts from an agent's next start on; `clusterctl label node` changes a label at once",
+        );
+    }
     let mut waiting = Waiting::new(out);
     let mut say = |text| waiting.say(out, text);
     let up = async {

@@ -1,6 +1,6 @@
 //! Shows the progress of migrations until they have ended.
 
-use super::path;
+use super::{aborted, path};
 use crate::client::Client;
 use crate::cmd::{unless_interrupted, within};
 use crate::error::{CallError, Refusal};
@@ -28,7 +28,13 @@ pub(in crate::cmd) async fn until_ended(
 ) -> anyhow::Result<Option<Vec<Migration>>> {
     let names: Vec<&str> = begun.iter().map(|migration| migration.name.as_str()).collect();
     let what = format!("migration/{} goes on; waiting for it", names.join(", "));
-    let over = within(client, &what, out, async |out| until_over(client, &names, out).await);
+    let over = within(client, &what, out, async |out| {
+        let ended = until_over(client, &names, out).await?;
+        for migration in ended.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted) {
+            aborted::until_let_go(client, migration, out).await?;
+        }
+        Ok(ended)
+    });
     let ended = unless_interrupted(over).await?;
     if ended.is_none() {
         for migration in begun {
@@ -50,8 +56,16 @@ pub(in crate::cmd) fn exit_code(ended: &[Migration]) -> ExitCode {
 }
 
 /// Prints how migrations have ended.
-pub(in crate::cmd) fn sum_up(out: &mut Out, ended: &[Migration], format: Format) -> anyhow::Result<()> {
-    ended.iter().try_for_each(|migration| summary(out, migration, format == Format::Wide))
+pub(in crate::cmd) async fn sum_up(
+    client: &Client,
+    ended: &[Migration],
+    format: Format,
+    out: &mut Out,
+) -> anyhow::Result<()> {
+    for migration in ended {
+        summary(client, migration, format == Format::Wide, out).await?;
+    }
+    Ok(())
 }
 
 /// Shows progress until all migrations have ended and their sources have cleaned up.
@@ -99,7 +113,7 @@ fn runs(migration: &Migration) -> bool {
 }
 
 /// Prints how a migration has ended, on one line. With `wide`, prints tables of its phases and steps before it.
-fn summary(out: &mut Out, migration: &Migration, wide: bool) -> anyhow::Result<()> {
+async fn summary(client: &Client, migration: &Migration, wide: bool, out: &mut Out) -> anyhow::Result<()> {
     if wide {
         for table in [phases(migration), rounds(migration), steps(migration), figures(migration)] {
             if !table.is_empty() {
@@ -114,7 +128,8 @@ fn summary(out: &mut Out, migration: &Migration, wide: bool) -> anyhow::Result<(
             if failure.lines().nth(1).is_some() {
                 out.note(format_args!("`clusterctl describe migration {name}` shows the end of CRIU's log"));
             }
-            out.line(format_args!("task/{task} runs on {source} as before"))?;
+            let fate = aborted::fate(client, migration).await?;
+            out.line(format_args!("task/{task} {fate}"))?;
             return Ok(());
         }
         MigrationPhase::Resumed | MigrationPhase::Filled => {

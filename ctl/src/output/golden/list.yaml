@@ -551,3 +551,5 @@ items:
   message: |-
     redis-0 stays on node-1:
     CRIU failed
+  by: ann
+  count: 1

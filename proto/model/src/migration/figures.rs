@@ -102,6 +102,16 @@ pub struct Progress {
 }
 
 impl Figures {
+    /// Drops what is more than any move has, so that a node can't fill the replicated state with figures.
+    pub fn bound(&mut self) {
+        const STEPS_MAX: usize = 256;
+        const STEP_NAME_BYTES_MAX: usize = 128;
+        const ROUNDS_MAX: usize = 2048;
+        self.steps.truncate(STEPS_MAX);
+        self.steps.iter_mut().for_each(|step| crate::event::shorten(&mut step.name, STEP_NAME_BYTES_MAX));
+        self.rounds.truncate(ROUNDS_MAX);
+    }
+
     /// Takes in what one side measured. Reports may come twice; says whether
     /// this one brought anything new.
     pub fn merge(&mut self, other: &Figures) -> bool {

@@ -31,6 +31,7 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     let (id, task) = (migration.id, migration.task.clone());
     let reason = failure.lines().next().unwrap_or_default();
     let stays = format!("{task} stays on {}: {reason}", migration.source);
+    state.event(Level::Warning, format!("task/{task}"), "NotMoved", format!("{id} was aborted: {reason}"));
     migration.failure = Some(failure);
     if had_begun {
         volumes::abort(state, &migration);

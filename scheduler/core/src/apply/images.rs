@@ -95,14 +95,14 @@ pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     }
 }
 
-/// What the cluster calls an image that a node reports. The first report of a name says what it leads to. After that only an
-/// import does: it may still be on its way here.
-fn key(state: &State, report: &ImageReport) -> Option<String> {
+/// What the cluster calls an image that a node reports. Only a user's import says what a name leads to. Before
+/// [`crate::Level::AUDIT`], the first report of a name did, too.
+pub(super) fn key(state: &State, report: &ImageReport) -> Option<String> {
     if let Some(known) = state.image(&image::pinned(&report.reference, &report.digest)) {
         return Some(known.reference.clone());
     }
     let is_taken = state.images().contains_key(&report.reference);
-    (!is_taken).then(|| report.reference.clone())
+    (!is_taken && state.level() < crate::Level::AUDIT).then(|| report.reference.clone())
 }
 
 fn note(state: &mut State, reference: &str, reason: &str, message: String) {

@@ -65,6 +65,8 @@ fn request(
     let unknown = || Refusal::UnknownTask { task: task.clone() };
     let epoch = state.task(task).ok_or_else(unknown)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", way.source, way.target);
+    let user = state.user().filter(|_| state.level() >= crate::Level::AUDIT);
+    let reason = user.map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.grants_mut().promise(task, epoch.next());
     state.put_migration(Migration {
         id,
@@ -76,7 +78,7 @@ fn request(
         terms: way.terms,
         phase: MigrationPhase::Requested,
         forced: false,
-        reason: reason.to_owned(),
+        reason,
         failure: None,
         history: vec![PhaseTime { phase: MigrationPhase::Requested, at_ms: state.clock_ms() }],
         figures: Figures::default(),
@@ -106,8 +108,7 @@ pub(super) fn reserve(
     for mut migration in members {
         migration.advance(MigrationPhase::Reserved, now_ms);
         migration.deadline_ms = Some(now_ms.saturating_add(migration.terms.timeout_ms));
-        let message = format!("{} prepares for {}", migration.target, migration.task);
-        state.event(Level::Info, format!("migration/{}", migration.id), "Reserved", message);
+
         state.put_migration(migration);
     }
     Ok(Reply::Done)

@@ -6,18 +6,20 @@ use super::daemons;
 use super::levels::seat_first;
 use crate::level::Level;
 use crate::outcome::{Blocked, Reply};
-use crate::place::{Room, check_leaves};
+use crate::place::{Room, check_leaves, to_drain};
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level as Severity;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::node::About;
-use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
+use dray_model::node::{About, LabelChanges};
+use dray_model::validate::Violation;
+use dray_model::{Liveness, MigrationPhase, Node, TaskPhase};
 
 /// An agent began a session. What the node owned, it still owns: a node that
 /// was lost in between finds its tasks as they are, or given to others.
 pub(super) fn register(state: &mut State, name: &NodeName, about: &About) -> Result<Reply, Refusal> {
     let about = &as_known(state, about);
+    check_addresses(state, name, about)?;
     match state.node(name).cloned() {
         Some(old) => welcome_back(state, old, about),
         None => join(state, name, about)?,
@@ -25,6 +27,24 @@ pub(super) fn register(state: &mut State, name: &NodeName, about: &About) -> Res
     daemons::seat_all(state);
     let session = state.begin_session(name);
     Ok(Reply::Session { session })
+}
+
+/// Refuses a new address that a ready node has. A lost node's address is free, so that machines can swap theirs. A node may always
+/// keep the addresses that it has, so that nobody can lock it out.
+fn check_addresses(state: &State, name: &NodeName, new: &About) -> Result<(), Refusal> {
+    let shared = |node: &Node| {
+        [node.about.underlay_ip == new.underlay_ip, node.about.peer_address == new.peer_address]
+    };
+    if state.level() < Level::AUDIT || state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
+        return Ok(());
+    }
+    let mut others =
+        state.nodes().values().filter(|node| node.name != *name && node.liveness == Liveness::Ready);
+    let Some(owner) = others.find(|node| shared(node).contains(&true)) else { return Ok(()) };
+    let About { underlay_ip, peer_address, .. } = &owner.about;
+    let problem =
+        format!("{} has {underlay_ip} and {peer_address}; give {name} addresses of its own", owner.name);
+    Err(Refusal::Invalid { violations: vec![Violation { field: "address".into(), problem }] })
 }
 
 /// What an agent says, as the cluster's level knows it.
@@ -51,13 +71,15 @@ fn welcome_back(state: &mut State, old: Node, about: &About) {
     }
     let came_back = old.liveness == Liveness::Lost;
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
-    let node = Node { about: about.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
+    let mut node = Node { about: about.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
+    relabel(&mut node);
     if node != old {
         state.put_node(node);
     }
     if came_back {
         note(state, Severity::Info, &name, "Ready", "is back".into());
     }
+    set_silent(state, &name, false);
     if booted {
         restore_on(state, &name);
     }
@@ -79,6 +101,9 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
         joining: (state.level() < Level::COUNCIL).then_some(state.applied()),
         deleting: false,
         registered_ms: now_ms,
+        silent: false,
+        left_by_drain: None,
+        relabelled: LabelChanges::new(),
     });
     seat_first(state, name);
     note(state, Severity::Info, name, "Registered", format!("with address {overlay_ip}"));
@@ -130,6 +155,7 @@ pub(super) fn lose(state: &mut State, name: &NodeName, session: u64) -> Result<R
     let now_ms = state.clock_ms();
     state.edit_node(name, |node| {
         node.liveness = Liveness::Lost;
+        node.silent = false;
         node.since_ms = now_ms;
     });
     note(state, Severity::Warning, name, "Lost", "no longer heard from".into());
@@ -154,6 +180,51 @@ fn mark_unknown(state: &mut State, name: &NodeName) {
     }
 }
 
+pub(super) fn note_silence(
+    state: &mut State,
+    name: &NodeName,
+    session: u64,
+    silent: bool,
+) -> Result<Reply, Refusal> {
+    check_session(state, name, session)?;
+    set_silent(state, name, silent);
+    Ok(Reply::Done)
+}
+
+fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
+    if state.node(name).is_some_and(|node| node.silent != silent) {
+        state.edit_node(name, |node| node.silent = silent);
+        match silent {
+            true => note(state, Severity::Warning, name, "Silent", "its lease is about to end".into()),
+            false => note(state, Severity::Info, name, "HeardAgain", "its heartbeats arrive".into()),
+        }
+    }
+}
+
+pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) -> Result<Reply, Refusal> {
+    let mut node = existing(state, name)?;
+    node.relabelled.extend(changes.clone());
+    relabel(&mut node);
+    state.put_node(node);
+    daemons::seat_all(state);
+    let words = changes.iter().map(|(key, value)| match value {
+        Some(value) => format!("{key}={value}"),
+        None => format!("{key} removed"),
+    });
+    note(state, Severity::Info, name, "Labelled", words.collect::<Vec<_>>().join(", "));
+    Ok(Reply::Done)
+}
+
+/// What users have said of a label counts instead of what the agent says.
+fn relabel(node: &mut Node) {
+    for (key, value) in &node.relabelled {
+        match value {
+            Some(value) => node.about.labels.insert(key.clone(), value.clone()),
+            None => node.about.labels.remove(key),
+        };
+    }
+}
+
 pub(super) fn cordon(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !node.cordoned {
@@ -169,6 +240,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refu
         state.edit_node(name, |node| {
             node.cordoned = false;
             node.draining = false;
+            node.left_by_drain = None;
             node.deleting = false;
         });
         daemons::seat_all(state);
@@ -192,7 +264,7 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
     }
     let (mut moving, mut blocked) = (Vec::new(), Vec::new());
     let mut room = Room::new(state);
-    for task in state.tasks_on(name).filter(|task| !stays(state, task)) {
+    for task in to_drain(state, name) {
         match check_leaves(&mut room, task) {
             Ok(()) => moving.push(task.id.clone()),
             Err(refusal) => blocked.push(Blocked { task: task.id.clone(), reason: refusal.to_string() }),
@@ -201,9 +273,36 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
     Ok(Reply::Drain { moving, blocked })
 }
 
-/// Whether a drain has nothing to do with a task: nothing runs of it, or it belongs to its node.
-fn stays(state: &State, task: &Task) -> bool {
-    matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped) || state.is_seated(task)
+/// Says that a drain has emptied its node, or why tasks can't leave.
+pub(super) fn settle_drain(
+    state: &mut State,
+    name: &NodeName,
+    blocked: &[Blocked],
+) -> Result<Reply, Refusal> {
+    let node = existing(state, name)?;
+    if !node.draining {
+        return Err(Refusal::Overtaken { what: format!("{name} is being drained") });
+    }
+    let told = node.left_by_drain.unwrap_or_default();
+    for Blocked { task, reason } in blocked.iter().filter(|one| !told.contains(&one.task)) {
+        state.event(
+            Severity::Warning,
+            format!("task/{task}"),
+            "CannotLeave",
+            format!("stays on {name}: {reason}"),
+        );
+    }
+    let left: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
+    match left.is_empty() {
+        true => note(state, Severity::Info, name, "Drained", "no task is left to move".into()),
+        false => {
+            note(state, Severity::Warning, name, "NotDrained", format!("{} can't leave", left.join(", ")))
+        }
+    }
+    state.edit_node(name, |node| {
+        node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())
+    });
+    Ok(Reply::Done)
 }
 
 pub(super) fn existing(state: &State, name: &NodeName) -> Result<Node, Refusal> {

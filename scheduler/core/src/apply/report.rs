@@ -14,7 +14,7 @@ use dray_model::event::Level;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
 use dray_model::spec::NodeLossPolicy;
-use dray_model::task::Observed;
+use dray_model::task::{Motion, Observed};
 use dray_model::{Desired, Migration, MigrationPhase, Task, TaskPhase};
 
 pub(super) fn report(
@@ -75,6 +75,8 @@ fn observed(state: &State, task: &Task, report: &TaskReport) -> Observed {
         unready: report.unready && report.phase == TaskPhase::Running && state.level() >= Rules::VOLUMES,
         containers: if state.level() >= Rules::SECRETS { report.containers.clone() } else { Vec::new() },
         turned_ms: old.turned_ms,
+        motion: if state.level() >= Rules::AUDIT { report.motion } else { Motion::Free },
+        retry_ms: if state.level() >= Rules::AUDIT { report.retry_ms } else { 0 },
     }
 }
 
@@ -115,7 +117,14 @@ fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {
         | TaskPhase::Stopped
         | TaskPhase::Unknown => Level::Info,
     };
-    let message = if report.message.is_empty() { format!("on {node}") } else { report.message.clone() };
+    // While a task is prepared again, its message still says how it has ended.
+    let message = if report.phase == TaskPhase::Preparing && report.restarts > 0 {
+        format!("restart on {node}")
+    } else if report.message.is_empty() {
+        format!("on {node}")
+    } else {
+        report.message.clone()
+    };
     state.event(level, format!("task/{}", report.task), &format!("{:?}", report.phase), message);
 }
 
@@ -138,6 +147,9 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
         return;
     }
     if migration.figures.merge(&report.figures) {
+        if state.level() >= Rules::AUDIT {
+            migration.figures.bound();
+        }
         state.put_migration(migration.clone());
     }
     match (report.side, &report.milestone) {
@@ -150,7 +162,7 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
         (Side::Target, Milestone::Filled) => fill(state, &migration),
         (Side::Source, Milestone::Cleaned) => clean(state, migration),
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
-            abort_undecided(state, migration.id, &format!("{node}: {failure}"));
+            abort_undecided(state, migration.id, &located(&migration, node, failure));
         }
         // A target that has cleaned up after an abort: nothing depends on it.
         (Side::Target, Milestone::Cleaned)
@@ -162,12 +174,21 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     }
 }
 
+/// A failure that begins with the node where it happened. An agent that passes on the other side's failure has named that node.
+fn located(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
+    let mut sides = [&migration.source, &migration.target].into_iter();
+    let named = sides.find_map(|node| Some((node, failure.strip_prefix(&format!("{node}: "))?)));
+    let (node, failure) = named.unwrap_or((reporter, failure));
+    match failure.trim() {
+        "" => format!("{node}: its agent gave no reason; see that agent's log"),
+        failure => format!("{node}: {failure}"),
+    }
+}
+
+/// Enters a phase. That is no event: the record has the time of each phase.
 fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
-    let now_ms = state.clock_ms();
-    if migration.advance(to, now_ms) {
-        let (id, task) = (migration.id, migration.task.clone());
+    if migration.advance(to, state.clock_ms()) {
         state.put_migration(migration);
-        state.event(Level::Info, format!("migration/{id}"), &format!("{to:?}"), format!("{task}"));
     }
 }
 
@@ -216,12 +237,12 @@ fn commit(state: &mut State, mut migration: Migration) {
     let policy = state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
     volumes::commit(state, &migration);
     state.grants_mut().give(&task.id, epoch, policy);
+    let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
+    state.event(Level::Info, format!("task/{}", task.id), "Moved", message);
     // The record first: it frees the reservation that the task then takes.
     state.put_migration(migration);
-    let message = format!("{} runs on {target} from now on, epoch {epoch}", task.id);
     let observed = running(&task, state.clock_ms());
     state.put_task(Task { node: Some(target), epoch, observed, restore: None, ..task });
-    state.event(Level::Info, format!("migration/{id}"), "Committed", message);
 }
 
 /// A moved task runs as before: it keeps its restarts and last exit, and is as ready as it was.

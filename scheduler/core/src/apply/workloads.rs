@@ -2,6 +2,7 @@
 
 use super::checkpoints::forget_failed;
 use super::daemons::{seat_all, seats};
+use super::difference::changed_fields;
 use super::growth;
 use super::jobs::put_run;
 use super::network;
@@ -10,7 +11,7 @@ use super::updates::put_revision;
 use super::volumes;
 use crate::level::Level as Rules;
 use crate::outcome::{Reply, WorkloadChange};
-use crate::place::{Needs, Ranking, Room, check_room, feasible};
+use crate::place::{Needs, check_room, shortage};
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level;
@@ -215,6 +216,7 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     let scheduled_ms = if is_rescheduled { state.clock_ms() } else { old.scheduled_ms };
     let etag = state.applied().to_string();
     let new = Workload { labels, spec, revision, etag, scheduled_ms, ..old.clone() };
+    let message = format!("{message}; changed: {}", changed_fields(&old, &new).join(", "));
     if adjusted {
         state.adjust_template(&old.name, revision, &new.spec.template);
         growth::grow_all(state, &old, &new.spec.template);
@@ -282,11 +284,7 @@ fn warnings(
     let is_another = |old: &WorkloadSpec| !state.goes_on_as(&old.template, &new.template);
     let grows = old.is_none_or(|old| is_another(old) || old.replicas < new.replicas);
     if grows && new.replicas > 0 {
-        let needs = Needs::of_spec(new);
-        if !state.nodes().values().any(|node| feasible(state, &needs, node).is_ok()) {
-            let ranking = Ranking::new(&Room::new(state), name, needs);
-            warnings.push(format!("no node can take a task of it right now: {}", ranking.tally()));
-        }
+        warnings.extend(shortage(state, name, new, old.is_some_and(is_another)));
     }
     warnings.extend(volume_warnings(state, name, old, new));
     warnings.extend(secrets::warnings(old, new));

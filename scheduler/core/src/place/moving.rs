@@ -119,6 +119,12 @@ pub fn choose(
     ways.into_iter().map(|(task, way)| (task, way.target)).collect()
 }
 
+/// The tasks that a drain has to take away: all but those that have ended, and those that belong to the node.
+pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> impl Iterator<Item = &'a Task> + use<'a> {
+    let has_ended = |task: &Task| matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
+    state.tasks_on(node).filter(move |task| !has_ended(task) && !state.is_seated(task))
+}
+
 /// Whether draining its node takes a task away from it, now or later; takes the room that it will need.
 ///
 /// # Errors

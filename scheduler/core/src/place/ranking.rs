@@ -89,7 +89,7 @@ impl<'a> Ranking<'a> {
                     tally.count_fit();
                     fit.push((score, node));
                 }
-                Err(obstacle) => tally.count(obstacle),
+                Err(obstacle) => tally.count(&node.name, obstacle),
             }
         }
         Ranking { needs, nodes: fit.into_iter().collect(), tally }

@@ -1,7 +1,8 @@
 //! Why no node will do, counted: `0/3 nodes: 1 cordoned, 2 insufficient
-//! memory (needs 64Mi, 32Mi free)`.
+//! memory (needs 64Mi, 32Mi free) at best, on node-2`.
 
 use crate::refusal::Obstacle;
+use dray_model::ids::NodeName;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -11,7 +12,7 @@ use std::fmt;
 pub struct Tally {
     nodes: usize,
     fits: usize,
-    kinds: BTreeMap<(u8, String), (usize, Obstacle)>,
+    kinds: BTreeMap<(u8, String), (usize, Obstacle, NodeName)>,
 }
 
 impl Tally {
@@ -27,14 +28,26 @@ impl Tally {
     }
 
     /// Counts a node that won't do.
-    pub fn count(&mut self, obstacle: Obstacle) {
+    pub fn count(&mut self, node: &NodeName, obstacle: Obstacle) {
         self.nodes += 1;
-        let entry = self.kinds.entry(kind(&obstacle)).or_insert_with(|| (0, obstacle.clone()));
+        let entry = self.kinds.entry(kind(&obstacle)).or_insert_with(|| (0, obstacle.clone(), node.clone()));
         entry.0 += 1;
         if obstacle.free() > entry.1.free() {
-            entry.1 = obstacle;
+            (entry.1, entry.2) = (obstacle, node.clone());
         }
     }
+
+    /// The node that has most of what is short.
+    pub(super) fn roomiest(&self) -> Option<&NodeName> {
+        self.kinds.values().find(|(_, obstacle, _)| is_amount(obstacle)).map(|(_, _, node)| node)
+    }
+}
+
+fn is_amount(obstacle: &Obstacle) -> bool {
+    matches!(
+        obstacle,
+        Obstacle::Cpu { .. } | Obstacle::Memory { .. } | Obstacle::Pids { .. } | Obstacle::Disk { .. }
+    )
 }
 
 /// In which order kinds are shown, and what tells two of a kind apart.
@@ -92,7 +105,11 @@ impl fmt::Display for Tally {
             0 => write!(f, "there are none"),
             nodes => {
                 let items =
-                    self.kinds.values().map(|(count, obstacle)| format!("{count} {}", item(obstacle)));
+                    self.kinds.values().map(|(count, obstacle, node)| match (is_amount(obstacle), count) {
+                        (true, 1) => format!("1 {} on {node}", item(obstacle)),
+                        (true, _) => format!("{count} {} at best, on {node}", item(obstacle)),
+                        (false, _) => format!("{count} {}", item(obstacle)),
+                    });
                 let items: Vec<String> = items.collect();
                 write!(f, "{}/{nodes} nodes: {}", self.fits, items.join(", "))
             }
@@ -111,9 +128,12 @@ mod tests {
             |free: u64| Obstacle::Memory { needs: MemoryBytes(64 << 20), free: MemoryBytes(free << 20) };
         let mut tally = Tally::default();
         assert_eq!(tally.to_string(), "there are none");
-        for obstacle in [memory(16), Obstacle::Cordoned, memory(32)] {
-            tally.count(obstacle);
+        for (node, obstacle) in [("a", memory(16)), ("b", Obstacle::Cordoned), ("c", memory(32))] {
+            tally.count(&node.parse().unwrap(), obstacle);
         }
-        assert_eq!(tally.to_string(), "0/3 nodes: 1 cordoned, 2 insufficient memory (needs 64Mi, 32Mi free)");
+        assert_eq!(
+            tally.to_string(),
+            "0/3 nodes: 1 cordoned, 2 insufficient memory (needs 64Mi, 32Mi free) at best, on c"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Which tasks to move so that the nodes are evenly full: a local search, one best move after the other.
 //!
-//! Every move makes the cluster better by [`Gain`]'s order. So the search comes to an end, and a cluster that is balanced stays as
-//! it is.
+//! Every move brings a task to a node with its labels, or a workload to one more node, or else lowers one sum: the squares of how
+//! full the nodes are, plus the weighted squares of how many tasks of each workload they have. So the search comes to an end, and a
+//! cluster that is balanced stays as it is.
 
 use crate::apply::apply;
 use crate::command::{Command, Op};
@@ -27,6 +28,10 @@ const MOVES: RangeInclusive<u32> = 1..=100;
 /// How much emptier than its node was another one must be with the task in it, in thousandths: nodes that differ by less are
 /// even enough, and no task is frozen for that.
 const UNEVEN_PERMILLE: u64 = 50;
+/// From this difference between two nodes on, in thousandths, a workload may be spread less evenly to make them evenly full.
+const LOPSIDED_PERMILLE: u64 = 200;
+/// The weight of a workload's spread against fullness. One task more on a node is worth it if the task takes 3 % of a node or more.
+const SPREAD_WEIGHT: u64 = 5_000;
 
 /// Most pairs of a task and a node that are compared for one move. The tasks of the fullest nodes come first.
 const PAIRS_MAX: usize = 500_000;
@@ -42,6 +47,8 @@ const BLOCKED_MAX: usize = 10;
 pub struct Balance {
     /// What moves, and where to; the most useful first.
     pub moves: Vec<(TaskId, NodeName)>,
+    /// Why each of these tasks moves, for people.
+    pub reasons: BTreeMap<TaskId, String>,
     /// If no other task is worth a move: some that would be, and why they stay.
     pub blocked: Vec<Blocked>,
 }
@@ -55,19 +62,20 @@ pub fn balance(mut state: State, now_ms: u64, moves_max: u32) -> Result<Balance,
         let problem = format!("use {} to {}", MOVES.start(), MOVES.end());
         return Err(Refusal::Invalid { violations: vec![Violation { field: "movesMax".into(), problem }] });
     }
-    let mut moves = Vec::new();
+    let (mut moves, mut reasons) = (Vec::new(), BTreeMap::new());
     for _ in 0..moves_max {
-        let Found { best, blocked } = look(&state, now_ms);
-        let Some(best) = best else { return Ok(Balance { moves, blocked }) };
+        let Found { best, reason, blocked } = look(&state, now_ms);
+        let Some(best) = best else { return Ok(Balance { moves, reasons, blocked }) };
         let next = state.applied() + 1;
         apply(
             &mut state,
             next,
             &Command::new(now_ms, Op::Rebalance { moves_max, chosen: vec![best.clone()] }),
         );
+        reasons.insert(best.0.clone(), reason);
         moves.push(best);
     }
-    Ok(Balance { moves, blocked: Vec::new() })
+    Ok(Balance { moves, reasons, blocked: Vec::new() })
 }
 
 /// How much of its scarcest resource is taken of each node once all migrations have ended, in thousandths: if these had never been
@@ -163,8 +171,34 @@ impl Seat<'_> {
             memory_bytes: Reverse(self.taken.amounts.memory_bytes),
         };
         let uneven = joined.saturating_add(UNEVEN_PERMILLE) <= self.place.permille;
-        let evens = uneven && gain.skew > 0 && siblings < self.siblings;
-        (gain.misplaced || gain.siblings > 0 || evens).then_some(gain)
+        let spread =
+            |here: usize, there: usize| SPREAD_WEIGHT.saturating_mul(squares(here as u64, there as u64));
+        let after = squares(self.left_permille, joined)
+            .saturating_add(spread(self.siblings.saturating_sub(1), siblings + 1));
+        let lowers_sum = after < before.saturating_add(spread(self.siblings, siblings));
+        let lopsided = target.permille.saturating_add(LOPSIDED_PERMILLE) <= self.place.permille;
+        let may_crowd = lopsided && lowers_sum && self.siblings > 1;
+        let evens = uneven && gain.skew > 0 && (siblings < self.siblings || may_crowd);
+        let spreads = gain.siblings > 0 && (siblings == 0 || lowers_sum);
+        (gain.misplaced || spreads || evens).then_some(gain)
+    }
+
+    /// Which rule asks for a move, for people.
+    fn reason(&self, gain: Gain, workload: &WorkloadName, target: &Place<'_>) -> String {
+        let (source, percent) =
+            (&self.place.node.name, |place: &Place<'_>| place.permille.saturating_add(5) / 10);
+        if gain.misplaced {
+            format!("labels: {source} lacks one that the task asks for")
+        } else if gain.siblings > 0 {
+            format!("spread: {} of {workload} on {source}", self.siblings)
+        } else {
+            format!(
+                "load: {source} is {}% full, {} {}%",
+                percent(self.place),
+                target.node.name,
+                percent(target)
+            )
+        }
     }
 }
 
@@ -173,6 +207,8 @@ impl Seat<'_> {
 struct Found {
     /// The best move, if one is worth a freeze.
     best: Option<(TaskId, NodeName)>,
+    /// Why the best move is made.
+    reason: String,
     /// Tasks that would be better off elsewhere, and why they stay.
     blocked: Vec<Blocked>,
 }
@@ -253,9 +289,10 @@ impl<'a> Search<'a> {
             let Some(gain) = seat.gain(target, there(nth)).filter(|gain| Some(*gain) > self.most) else {
                 continue;
             };
-            let target = &target.node.name;
+            let (there, target) = (target, &target.node.name);
             match check(state, self.now_ms, task, target) {
                 Ok(()) => {
+                    self.found.reason = seat.reason(gain, workload, there);
                     (self.most, self.found.best) = (Some(gain), Some((task.id.clone(), target.clone())))
                 }
                 Err(Stays { reason, elsewhere }) => {

@@ -6,13 +6,15 @@
 
 use super::{Config, Plan};
 use crate::command::Op;
+use crate::level::Level;
 use crate::moves::{DRAIN, failed_since, given_up};
-use crate::place::{Room, Wish, check_move_within, has_nothing_to_carry};
+use crate::outcome::Blocked;
+use crate::place::{Room, Wish, check_leaves, check_move_within, has_nothing_to_carry, to_drain};
 use crate::spares::Spares;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::spec::MigrationOverrides;
-use dray_model::{Desired, Migration, MigrationPhase, Node, Task};
+use dray_model::{Desired, Liveness, Migration, MigrationPhase, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -28,6 +30,7 @@ pub(super) fn plan_moves<'a>(
     let mut under_way: usize = draining().map(|node| moving(state, &node.name)).sum();
     for node in draining() {
         plan_cold_moves(state, node, plan);
+        plan_end(state, node, plan);
         let mut here = moving(state, &node.name);
         for task in largest_first(state, node) {
             if here >= config.moves_per_drain || under_way >= config.moves_max {
@@ -39,6 +42,27 @@ pub(super) fn plan_moves<'a>(
                 under_way += 1;
             }
         }
+    }
+}
+
+/// Has the log say once that a node is empty, or which tasks can't leave it.
+fn plan_end(state: &State, node: &Node, plan: &mut Plan) {
+    let arrives = state.migrations().values().any(|m| m.target == node.name && m.is_undecided());
+    if state.level() < Level::AUDIT
+        || node.liveness == Liveness::Lost
+        || arrives
+        || moving(state, &node.name) > 0
+    {
+        return;
+    }
+    let mut room = Room::new(state);
+    let stays = |task: &Task| {
+        let reason = check_leaves(&mut room, task).err()?.to_string();
+        Some(Blocked { task: task.id.clone(), reason })
+    };
+    let Some(blocked) = to_drain(state, &node.name).map(stays).collect::<Option<Vec<_>>>() else { return };
+    if node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect()) {
+        plan.push(Op::SettleDrain { node: node.name.clone(), blocked }, "nothing more can move");
     }
 }
 

@@ -5,7 +5,7 @@ use super::Plan;
 use crate::checkpoints::start;
 use crate::command::Op;
 use crate::level::Level;
-use crate::place::{Needs, Ranking, Room};
+use crate::place::{Needs, Ranking, Room, way_to_room};
 use crate::state::State;
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::{Liveness, Task, TaskPhase, Workload};
@@ -74,8 +74,11 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
         let volume = home.volume.as_ref().map(|volume| format!(": volume {volume} is there"));
         return Some(format!("waits for {}, which is lost{}", home.node, volume.unwrap_or_default()));
     }
-    let ranking = Ranking::new(&Room::new(state), &workload.name, needs);
-    (ranking.tally().fits() == 0).then(|| no_node(&ranking))
+    let ranking = Ranking::new(&Room::new(state), &workload.name, needs.clone());
+    (ranking.tally().fits() == 0).then(|| match way_to_room(state, &needs, ranking.tally()) {
+        Some(way) => format!("{}; {way}", no_node(&ranking)),
+        None => no_node(&ranking),
+    })
 }
 
 fn is_lost(state: &State, node: &NodeName) -> bool {

@@ -1,45 +1,187 @@
-//! What happened lately: a ring, oldest dropped.
+//! What happened, and who did it.
+//!
+//! Much noise must not push out the one event that somebody looks for tomorrow. So an event that repeats is counted, and not kept
+//! each time. Each object has a limit of its own, and so has each kind of object. What users did is counted apart from what the
+//! cluster did.
 
-use dray_model::event::Event;
+use dray_model::event::{Event, shorten};
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-/// How many events are kept.
-pub const EVENTS_KEPT: usize = 1000;
+/// How many events of one object are kept.
+const EVENTS_PER_OBJECT: usize = 100;
+/// How many events of one kind of object are kept, also of objects that are gone.
+const EVENTS_PER_KIND: usize = 10_000;
+/// An event is only counted if two equal ones are among so many of its object's last events, and the later one is no older than
+/// [`REPEAT_WITHIN_MS`]. So the first round of a loop stays as it happened.
+const REPEAT_WITHIN_EVENTS: usize = 10;
+const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
+const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// The last events, each with its position in all there ever were.
+/// The events that are kept, each with its position in all there ever were. A repeated event gets a new position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Stored", into = "Stored")]
 pub struct Events {
-    /// The position of the first that is kept.
+    kept: BTreeMap<u64, Arc<Event>>,
+    /// The positions of the events that count against each limit.
+    shares: BTreeMap<Share, BTreeSet<u64>>,
+}
+
+/// Events that have a limit in common.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Share {
+    /// An object such as `task/web-0`, or a kind such as `task`.
+    name: String,
+    by_users: bool,
+}
+
+/// Events as a snapshot has them. Earlier versions know only `first` and `ring`.
+#[derive(Serialize, Deserialize)]
+struct Stored {
     first: u64,
-    ring: VecDeque<Event>,
+    ring: Vec<Arc<Event>>,
+    /// Empty if the positions follow each other from `first` on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    positions: Vec<u64>,
 }
 
 impl Events {
     /// Oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
-        self.ring.iter()
+        self.kept.values().map(Arc::as_ref)
     }
 
     /// The positions of all events that are kept.
-    pub fn positions(&self) -> Range<u64> {
-        self.first..self.first + self.ring.len() as u64
+    pub fn positions(&self) -> impl Iterator<Item = u64> {
+        self.kept.keys().copied()
     }
 
     /// The event at a position, if it is kept.
     pub fn get(&self, position: u64) -> Option<&Event> {
-        let offset = position.checked_sub(self.first)?;
-        self.ring.get(usize::try_from(offset).ok()?)
+        self.kept.get(&position).map(Arc::as_ref)
     }
 
-    /// Adds one and says its position.
-    pub(super) fn push(&mut self, event: Event) -> u64 {
-        if self.ring.len() == EVENTS_KEPT {
-            self.ring.pop_front();
-            self.first += 1;
+    /// Adds an event and returns its position.
+    pub(super) fn push(&mut self, mut event: Event) -> u64 {
+        shorten(&mut event.message, MESSAGE_BYTES_MAX);
+        let position = self.kept.last_key_value().map_or(0, |(last, _)| last + 1);
+        let [object, kind] = shares_of(&event);
+        if let Some(earlier) = self.repeated_by(&event, &object).and_then(|at| self.remove(at)) {
+            event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
+            event.repeats = earlier.repeats + 1;
         }
-        self.ring.push_back(event);
-        self.first + self.ring.len() as u64 - 1
+        self.insert(position, event.into());
+        self.trim(&object, EVENTS_PER_OBJECT);
+        self.trim(&kind, EVENTS_PER_KIND);
+        position
+    }
+
+    /// Drops the oldest events until no more than `most` are left.
+    pub(super) fn keep_last(&mut self, most: usize) {
+        while self.kept.len() > most
+            && let Some((&oldest, _)) = self.kept.first_key_value()
+        {
+            self.remove(oldest);
+        }
+    }
+
+    fn repeated_by(&self, new: &Event, object: &Share) -> Option<u64> {
+        let is_same =
+            |old: &Event| (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by);
+        let last = self.shares.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
+        let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
+        let (later, _earlier) = (same.next()?, same.next()?);
+        (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
+    }
+
+    fn trim(&mut self, share: &Share, most: usize) {
+        while let Some(&oldest) =
+            self.shares.get(share).filter(|all| all.len() > most).and_then(BTreeSet::first)
+        {
+            self.remove(oldest);
+        }
+    }
+
+    fn insert(&mut self, position: u64, event: Arc<Event>) {
+        for share in shares_of(&event) {
+            self.shares.entry(share).or_default().insert(position);
+        }
+        self.kept.insert(position, event);
+    }
+
+    fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
+        let event = self.kept.remove(&position)?;
+        for share in shares_of(&event) {
+            if self.shares.get_mut(&share).is_some_and(|all| all.remove(&position) && all.is_empty()) {
+                self.shares.remove(&share);
+            }
+        }
+        Some(event)
+    }
+}
+
+/// The shares of an event's object and of its kind.
+fn shares_of(event: &Event) -> [Share; 2] {
+    let kind = event.object.split('/').next().unwrap_or_default();
+    [event.object.as_str(), kind].map(|name| Share { name: name.to_owned(), by_users: !event.by.is_empty() })
+}
+
+impl From<Stored> for Events {
+    fn from(stored: Stored) -> Events {
+        let mut events = Events::default();
+        let positions = stored.positions.into_iter().chain(stored.first..);
+        positions.zip(stored.ring).for_each(|(position, event)| events.insert(position, event));
+        events
+    }
+}
+
+impl From<Events> for Stored {
+    fn from(events: Events) -> Stored {
+        let first = events.positions().next().unwrap_or(0);
+        let has_gaps = events.positions().zip(first..).any(|(position, next)| position != next);
+        let positions = if has_gaps { events.positions().collect() } else { Vec::new() };
+        Stored { first, ring: events.kept.into_values().collect(), positions }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::event::Level;
+
+    fn event(object: &str, message: &str, at_ms: u64) -> Event {
+        let (object, message, reason, by) = (object.into(), message.into(), String::new(), String::new());
+        Event { index: 0, at_ms, level: Level::Info, object, reason, message, by, repeats: 0, first_ms: 0 }
+    }
+
+    #[test]
+    fn a_crash_loop_is_counted_and_a_later_one_is_told_apart() {
+        let mut events = Events::default();
+        for at_ms in (1..=240).chain([REPEAT_WITHIN_MS * 2]) {
+            events.push(event("task/a-0", "runs", at_ms));
+            events.push(event("task/a-0", "exited", at_ms));
+        }
+        let counted: Vec<_> = events.iter().map(|event| (event.repeats, event.first_ms)).collect();
+        assert_eq!(counted, [(0, 0), (0, 0), (238, 2), (238, 2), (0, 0), (0, 0)]);
+    }
+
+    #[test]
+    fn noise_pushes_out_only_its_own_like_and_a_snapshot_keeps_the_rest() {
+        let mut events = Events::default();
+        let lost = events.push(event("node/node-3", "lost", 1));
+        let exec = events.push(Event { by: "ann".into(), ..event("task/noisy-0", "sh", 1) });
+        let quiet = events.push(event("task/quiet-0", "runs", 1));
+        for nth in 0..2 * EVENTS_PER_KIND {
+            events.push(event("task/noisy-0", &nth.to_string(), 2));
+        }
+        assert_eq!(events.iter().count(), 3 + EVENTS_PER_OBJECT);
+        assert!(events.get(quiet).is_some());
+        for nth in 0..2 * EVENTS_PER_KIND {
+            events.push(event(&format!("task/many-{nth}"), "runs", 3));
+        }
+        assert_eq!(events.iter().count(), 2 + EVENTS_PER_KIND);
+        assert!(events.get(lost).is_some() && events.get(exec).is_some());
+        assert!(serde_json::from_str::<Events>(&serde_json::to_string(&events).unwrap()).unwrap() == events);
     }
 }

@@ -14,7 +14,20 @@ use dray_model::{Checkpoint, Migration, Node, Task, TaskPhase, Volume, VolumeDir
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+/// Schedulers before [`Level::AUDIT`] never drop an event again once a snapshot has brought them more than this.
+const EVENTS_OF_EARLIER_LEVELS: usize = 1000;
+
 impl State {
+    /// Names the user who causes all events from now on.
+    pub(crate) fn set_user(&mut self, user: Option<String>) {
+        self.user = user;
+    }
+
+    /// The user whose command is being applied.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
     pub(crate) fn begin(&mut self, index: u64, now_ms: u64) {
         self.tables.applied = index;
         self.tables.clock_ms = self.tables.clock_ms.max(now_ms);
@@ -421,7 +434,13 @@ impl State {
             object,
             reason: reason.to_owned(),
             message,
+            by: self.user.clone().unwrap_or_default(),
+            repeats: 0,
+            first_ms: 0,
         });
+        if self.level() < Level::AUDIT {
+            self.tables.events.keep_last(EVENTS_OF_EARLIER_LEVELS);
+        }
         self.changes.push(Change::Event(position));
     }
 }

@@ -315,7 +315,7 @@ impl World {
     /// Applies one entry on both replicas and checks everything.
     fn apply(&mut self, op: Op) -> Result<Result<Reply, Refusal>, TestCaseError> {
         self.now_ms += 1;
-        let command = Command { now_ms: self.now_ms, request_id: None, op };
+        let command = Command::new(self.now_ms, op);
         let before = self.state.clone();
         let index = before.applied() + 1;
         let outcome = apply(&mut self.state, index, &command);
@@ -421,6 +421,8 @@ impl World {
             since_ms: self.now_ms,
             containers: Vec::new(),
             paused: false,
+            motion: Default::default(),
+            retry_ms: 0,
             unready: false,
         });
         let tasks = tasks.collect();
@@ -587,6 +589,8 @@ impl World {
             since_ms: self.now_ms,
             containers: Vec::new(),
             paused: false,
+            motion: Default::default(),
+            retry_ms: 0,
             unready: false,
         };
         let session = self.state.session(name)?;

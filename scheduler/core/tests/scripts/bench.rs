@@ -27,6 +27,8 @@ pub(crate) struct Bench {
     now_ms: u64,
     nodes: u8,
     config: Config,
+    /// The user who gives the next command.
+    user: Option<String>,
     /// Every command so far, as the log has it.
     log: Vec<Vec<u8>>,
 }
@@ -64,8 +66,14 @@ impl<'a> Words<'a> {
 impl Bench {
     pub(crate) fn new() -> Bench {
         let state = State::new("10.88.0.0/16".parse().unwrap());
-        let mut bench =
-            Bench { state, now_ms: 1_000_000, nodes: 0, config: Config::default(), log: Vec::new() };
+        let mut bench = Bench {
+            state,
+            now_ms: 1_000_000,
+            nodes: 0,
+            config: Config::default(),
+            user: None,
+            log: Vec::new(),
+        };
         // Scripts contain indexes of the log. So three entries raise the level, however many levels there are.
         let raise = |number| Op::RaiseLevel { to: Level::of_number(number) };
         let rest = Op::Steps { steps: (4..=Level::LATEST.number()).map(raise).collect() };
@@ -100,6 +108,7 @@ impl Bench {
     /// cordon|uncordon|drain|lose NAME    [session=]
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
     /// rebalance [MOVES]
+    /// label NODE [set=k:v remove=KEY], enter TASK, hush NODE; any command of a user takes by=USER
     /// reserve MIGRATION [link=]          as a leader would that thinks it is its turn
     /// report NODE TASK PHASE [WHY]       at the task's present epoch, or epoch=N; ready=no: it can't serve
     /// milestone NODE MIGRATION source|target WHAT [WHY]
@@ -116,6 +125,7 @@ impl Bench {
     /// ```
     pub(crate) fn run(&mut self, command: &str) -> Vec<String> {
         let words = Words::of(command);
+        self.user = words.key("by").map(Into::into);
         match words.at(0) {
             "plan" => self.plan(),
             "step" => self.step(),
@@ -155,8 +165,9 @@ impl Bench {
     }
 
     fn apply(&mut self, id: Option<&str>, op: Op) -> Result<Reply, Refusal> {
+        let by = self.user.take();
         self.now_ms += 1;
-        let command = Command { now_ms: self.now_ms, request_id: id.map(Into::into), op };
+        let command = Command { now_ms: self.now_ms, request_id: id.map(Into::into), op, by };
         let index = self.state.applied() + 1;
         self.log.push(encode_command(&command).unwrap());
         apply(&mut self.state, index, &command).result
@@ -229,7 +240,27 @@ impl Bench {
                 name: words.at(1).parse().unwrap(),
                 as_workload: words.key("as").map(|name| name.parse().unwrap()),
             },
+            _ => self.rare_op(words),
+        }
+    }
+
+    fn rare_op(&self, words: &Words<'_>) -> Op {
+        match words.at(0) {
             "bring" => self.bring(words),
+            "enter" => Op::NoteAccess {
+                object: format!("task/{}", words.at(1)),
+                reason: "Exec".into(),
+                message: "sh".into(),
+            },
+            "hush" => {
+                let node = name(words.at(1));
+                Op::NoteSilence { session: self.state.session(&node).unwrap(), node, silent: true }
+            }
+            "label" => {
+                let set = words.labels("set").into_iter().map(|(key, value)| (key, Some(value)));
+                let changes = set.chain(words.key("remove").map(|key| (key.into(), None))).collect();
+                Op::LabelNode { node: name(words.at(1)), changes }
+            }
             _ => self.report(words),
         }
     }
@@ -273,9 +304,14 @@ impl Bench {
     fn rebalance(&mut self, moves_max: u32) -> Vec<String> {
         match balance(self.state.clone(), self.now_ms, moves_max) {
             Err(refusal) => show::result(&Err(refusal)),
-            Ok(Balance { moves: chosen, blocked }) => {
+            Ok(Balance { moves: chosen, reasons, blocked }) => {
                 let begun = self.apply(None, Op::Rebalance { moves_max, chosen });
-                show::result(&begun).into_iter().chain(blocked.iter().map(show::stays)).collect()
+                let reasons = reasons.iter().map(|(task, reason)| format!("moving {task}: {reason}"));
+                show::result(&begun)
+                    .into_iter()
+                    .chain(reasons)
+                    .chain(blocked.iter().map(show::stays))
+                    .collect()
             }
         }
     }
@@ -283,7 +319,7 @@ impl Bench {
     /// What was said of an object, without when.
     fn events(&self, object: &str) -> Vec<String> {
         let events = self.state.events().iter().filter(|event| event.object == object);
-        events.map(|event| format!("{:?} {}: {}", event.level, event.reason, event.message)).collect()
+        events.map(show::event).collect()
     }
 
     fn file(&self, digest: &str) -> CheckpointFile {
@@ -304,10 +340,14 @@ impl Bench {
 
     fn register(&mut self, words: &Words<'_>) -> Op {
         let known = self.state.node(&name(words.at(1))).map(|node| node.about.clone());
-        let about = known.unwrap_or_else(|| {
+        let mut about = known.unwrap_or_else(|| {
             self.nodes += 1;
             about(self.nodes, words)
         });
+        about.underlay_ip = words.key("ip").map_or(about.underlay_ip, |ip| ip.parse().unwrap());
+        if words.key("labels").is_some() {
+            about.labels = words.labels("labels");
+        }
         let boot_id = words.key("boot").unwrap_or("1").into();
         Op::RegisterNode { name: name(words.at(1)), about: Box::new(About { boot_id, ..about }) }
     }
@@ -365,6 +405,8 @@ impl Bench {
             }),
             since_ms: self.now_ms,
             containers: Vec::new(),
+            motion: Default::default(),
+            retry_ms: 0,
             paused: false,
             unready: words.key("ready") == Some("no"),
         }
@@ -391,6 +433,8 @@ impl Bench {
             last_exit: None,
             since_ms: self.now_ms,
             containers: Vec::new(),
+            motion: Default::default(),
+            retry_ms: 0,
             paused: false,
             unready: false,
         });

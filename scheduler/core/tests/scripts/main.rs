@@ -15,6 +15,7 @@ use dray_model::checkpoint::CHAIN_MAX;
 
 /// Scripts whose logs are kept for `tests/levels.rs`. Together they have every kind of entry.
 const RECORDED: &[&str] = &[
+    "operating",
     "secrets",
     "pausing",
     "several",
@@ -75,6 +76,8 @@ macro_rules! scripts {
 }
 
 scripts!(
+    operating,
+    lopsided,
     several,
     secrets,
     network,

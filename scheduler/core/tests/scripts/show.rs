@@ -33,6 +33,12 @@ pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
     }
 }
 
+pub(crate) fn event(event: &dray_model::event::Event) -> String {
+    let times = if event.repeats == 0 { String::new() } else { format!(" x{}", event.repeats + 1) };
+    let by = if event.by.is_empty() { String::new() } else { format!(" by {}", event.by) };
+    format!("{:?} {}{times}{by}: {}", event.level, event.reason, event.message)
+}
+
 pub(crate) fn stays(blocked: &Blocked) -> String {
     format!("blocked {}: {}", blocked.task, blocked.reason)
 }
@@ -41,6 +47,7 @@ pub(crate) fn step(step: &Step) -> String {
     format!("{} ({})", op(&step.op), step.reason)
 }
 
+#[expect(clippy::too_many_lines, reason = "a table: one line for each kind of entry")]
 fn op(op: &Op) -> String {
     match op {
         Op::CreateTask { workload, slot } => format!("create {workload}-{slot}"),
@@ -77,7 +84,13 @@ fn op(op: &Op) -> String {
         Op::CopyVolume { id, node } => format!("copy {id} to {node}"),
         Op::EndCopy { id } => format!("end the copy of {id}"),
         Op::TakeOver { task } => format!("{task} takes its copies over"),
+        Op::SettleDrain { node, blocked } => {
+            format!("settle the drain of {node} with {} left", blocked.len())
+        }
         Op::RestoreCheckpoint { .. }
+        | Op::NoteAccess { .. }
+        | Op::NoteSilence { .. }
+        | Op::LabelNode { .. }
         | Op::ImportCheckpoint { .. }
         | Op::ApplyWorkload { .. }
         | Op::ScaleWorkload { .. }

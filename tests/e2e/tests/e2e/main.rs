@@ -17,6 +17,7 @@ mod lifecycle;
 mod logs;
 mod migration;
 mod network;
+mod operating;
 mod places;
 mod postcopy;
 mod postgres;

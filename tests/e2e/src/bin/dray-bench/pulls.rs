@@ -6,7 +6,7 @@ mod engines;
 use crate::report::{Peer, Report, median};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, home, program, with};
-use dray_e2e::manifest::shell;
+use dray_e2e::manifest::{hurried, shell};
 use dray_e2e::registry::{Layer, Registry, sh};
 use engines::Engine;
 use std::collections::BTreeSet;
@@ -51,7 +51,7 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut Report) -> R
     })?;
     with("bench", Size { schedulers: 1, nodes }, |cluster| {
         let registry = serve(cluster, dir.path())?;
-        let manifest = shell("large", nodes.into(), "sleep 3600")
+        let manifest = hurried(&shell("large", nodes.into(), "sleep 3600"))
             .replace("busybox:1", &format!("{}/large:base", registry.address));
         let took = timed(|| {
             cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "10m"], manifest.as_bytes())

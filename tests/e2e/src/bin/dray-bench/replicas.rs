@@ -3,7 +3,7 @@
 use crate::report::Report;
 use anyhow::Result;
 use dray_e2e::cluster::{Size, with};
-use dray_e2e::manifest::{COUNT, shell};
+use dray_e2e::manifest::{COUNT, hurried, shell};
 use std::time::Instant;
 
 const SIZE: Size = Size { schedulers: 3, nodes: 3 };
@@ -17,7 +17,7 @@ pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
         cluster.apply(&shell("first", 3, COUNT))?;
         (0..3).try_for_each(|slot| cluster.running(&format!("first-{slot}")).map(drop))?;
         let began = Instant::now();
-        let manifest = shell("many", count, COUNT);
+        let manifest = hurried(&shell("many", count, COUNT));
         cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "120s"], manifest.as_bytes())?;
         took = began.elapsed().as_secs_f64();
         Ok(())

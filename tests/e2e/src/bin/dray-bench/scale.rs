@@ -61,7 +61,9 @@ impl Hollow {
     pub(crate) fn new(nodes: u32) -> Result<Hollow> {
         let cluster = Hollow { dir: tempfile::tempdir()?, clusterctl: program("clusterctl")? };
         cluster.ctl(&["local", "up", "--nodes", "1", "--hollow", &nodes.to_string(), "--wait", "300s"])?;
-        // The one that runs containers has nothing to do here.
+        let image = dray_e2e::cluster::repository().join("target/images/busybox.tar");
+        cluster.ctl(&["image", "import", &image.to_string_lossy()])?;
+        // The one that runs containers has nothing more to do here.
         cluster.ctl(&["cordon", "node-1"])?;
         wait_for("all nodes", || Ok(count(&cluster.get("nodes")?, |_| 1) > u64::from(nodes)))?;
         Ok(cluster)
@@ -129,7 +131,7 @@ impl Drop for Hollow {
 }
 
 pub(crate) fn workload(name: &str, replicas: u32) -> Value {
-    let container = json!({ "name": "main", "image": "hollow:1" });
+    let container = json!({ "name": "main", "image": "busybox:1" });
     let spec = json!({ "kind": "service", "replicas": replicas, "template": { "containers": [container] } });
     json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
 }

@@ -1,0 +1,77 @@
+//! Reads which names an image archive gives. The scheduler takes no other name from the node that imports the archive.
+
+use flate2::read::MultiGzDecoder;
+use serde_json::Value;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// How much of an archive's table of contents is read.
+const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+/// The annotations by which an OCI layout names an image.
+const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
+
+/// The names in a Docker archive or an OCI layout, which may be compressed.
+pub(super) fn in_archive(path: &Path) -> io::Result<Vec<String>> {
+    let (file, mut magic) = (File::open(path)?, [0; 4]);
+    file.read_exact_at(&mut magic, 0)?;
+    match magic {
+        [0x1f, 0x8b, ..] => in_entries(tar::Archive::new(MultiGzDecoder::new(file)).entries()?),
+        [0x28, 0xb5, 0x2f, 0xfd] => in_entries(tar::Archive::new(zstd::Decoder::new(file)?).entries()?),
+        _ => in_entries(tar::Archive::new(file).entries_with_seek()?),
+    }
+}
+
+fn in_entries(entries: tar::Entries<'_, impl Read>) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if matches!(entry.path()?.to_string_lossy().trim_start_matches("./"), "manifest.json" | "index.json")
+        {
+            names.extend(in_document(&serde_json::from_reader(entry.take(DOCUMENT_BYTES_MAX))?));
+        }
+    }
+    Ok(names)
+}
+
+fn in_document(document: &Value) -> Vec<String> {
+    let docker = items(document).flat_map(|image| items(&image["RepoTags"]));
+    let oci = items(&document["manifests"])
+        .flat_map(|image| NAME_ANNOTATIONS.map(|key| &image["annotations"][key]));
+    // Without a separator it is only a tag.
+    docker
+        .chain(oci.filter(|name| name.as_str().is_some_and(|name| name.contains([':', '/']))))
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect()
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_both_formats_are_found_however_the_archive_is_compressed() {
+        let mut archive = tar::Builder::new(Vec::new());
+        for (path, text) in [
+            ("./manifest.json", r#"[{"RepoTags": ["a:1"]}, {"RepoTags": null}]"#),
+            ("index.json", r#"{"manifests": [{"annotations": {"io.containerd.image.name": "b:2"}}]}"#),
+        ] {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            archive.append_data(&mut header, path, text.as_bytes()).unwrap();
+        }
+        let (plain, mut gzip) = (archive.into_inner().unwrap(), Vec::new());
+        flate2::read::GzEncoder::new(&plain[..], Default::default()).read_to_end(&mut gzip).unwrap();
+        for bytes in [zstd::encode_all(&plain[..], 1).unwrap(), gzip, plain] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, bytes).unwrap();
+            assert_eq!(in_archive(file.path()).unwrap(), ["a:1", "b:2"]);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! What a stranger or a hostile node can make a scheduler read and keep.
+
+use crate::agent::FakeAgent;
+use crate::lab::{Lab, PATIENCE, until, workload};
+use dray_proto::accept::HANDSHAKES_PER_ADDRESS;
+use dray_proto::v1 as wire;
+use futures::FutureExt;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpSocket;
+use tokio::time::timeout;
+use tonic::Code;
+use wire::agent_message::Message::Report;
+use wire::images_client::ImagesClient;
+use wire::raft_client::RaftClient;
+use wire::tasks_client::TasksClient;
+use wire::workloads_client::WorkloadsClient;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_proposal_of_a_node_is_refused_unread() {
+    let lab = Lab::start();
+    let leader = lab.leader().await;
+    let before = lab.peak_memory_kib(leader);
+    let mut client = RaftClient::new(lab.channel_as("dray://node/node-1", leader));
+    let refused =
+        client.propose(wire::ProposeRequest { command: vec![1; 64 << 20].into() }).await.unwrap_err();
+    assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+    // HTTP/2 lets a caller send 8 MiB before anybody reads them.
+    let grown = lab.peak_memory_kib(leader).saturating_sub(before);
+    assert!(grown < 16 << 10, "the scheduler has grown by {grown} KiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_connections_are_closed_and_keep_no_node_out() {
+    let lab = Lab::start();
+    let address = lab.addresses[&lab.leader().await];
+    let mut silent = Vec::new();
+    for _ in 0..=HANDSHAKES_PER_ADDRESS {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+        silent.push(socket.connect(address).await.unwrap());
+    }
+    timeout(PATIENCE, silent.pop().unwrap().read_u8()).await.unwrap().unwrap_err();
+    assert!(silent[0].read_u8().now_or_never().is_none(), "the one too many is closed before the first");
+    FakeAgent::attach(&lab, "node-1").await;
+    for mut connection in silent {
+        timeout(PATIENCE, connection.read_u8()).await.unwrap().unwrap_err();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_fills_the_state_neither_with_texts_nor_with_images() {
+    let lab = Lab::start();
+    let admin = lab.admin(lab.leader().await);
+    let mut agent = FakeAgent::attach(&lab, "node-1").await;
+    WorkloadsClient::new(admin.clone()).apply(workload("redis", 1)).await.unwrap();
+    agent.beat(1).await.unwrap();
+    agent.until(|assignment| !assignment.tasks.is_empty()).await;
+    let task = wire::TaskReport {
+        task: "redis-0".into(),
+        epoch: 1,
+        phase: wire::TaskPhase::Failed.into(),
+        message: format!("first{}last", "ü".repeat(1 << 19)),
+        ..Default::default()
+    };
+    let image = |nth| wire::ImageReport {
+        reference: format!("postgres:{nth}"),
+        digest: "sha256:a".into(),
+        ..Default::default()
+    };
+    agent
+        .say(Report(wire::Report {
+            tasks: vec![task],
+            images: (0..10_000).map(image).collect(),
+            ..Default::default()
+        }))
+        .await;
+    let message = until("the report", || async {
+        let task =
+            TasksClient::new(admin.clone()).get(wire::GetRequest { name: "redis-0".into() }).await.ok()?;
+        Some(task.into_inner().message).filter(|message| message.starts_with("first"))
+    })
+    .await;
+    assert!(message.len() <= 4096 && message.ends_with("last"), "{} bytes", message.len());
+    let images = ImagesClient::new(admin).list(wire::ListRequest::default()).await.unwrap();
+    assert_eq!(images.into_inner().images.len(), 1);
+}
