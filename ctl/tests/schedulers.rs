@@ -508,7 +508,7 @@ fn a_long_list_is_taken_and_a_reader_that_goes_away_is_no_error() {
 }
 
 fn lines(texts: &str) -> Vec<wire::LogLine> {
-    let line = |text: &str| wire::LogLine { text: text.as_bytes().to_vec().into(), ..Default::default() };
+    let line = |text: &str| wire::LogLine { text: format!("{text}\n").into(), ..Default::default() };
     texts.split(' ').map(line).collect()
 }
 

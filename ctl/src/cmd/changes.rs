@@ -1,10 +1,11 @@
 //! `diff`: with a task, lists the files that its container has changed. With manifests, `apply` does the work.
 
 use super::apply;
-use super::container::{Listing, containers, next, printable, reference};
+use super::container::{Listing, containers, next, reference};
 use crate::client::{Client, Patience};
 use crate::connection::Connection;
 use crate::output::Out;
+use crate::output::escape::printable;
 use dray_proto::v1::ContainerRef;
 use dray_proto::v1::file_change::Kind;
 use serde_json::json;
@@ -58,7 +59,7 @@ async fn list(
             Kind::Deleted => ('D', "deleted"),
         };
         match format {
-            Listing::Table => out.line(format_args!("{letter} {}", printable(&change.path)))?,
+            Listing::Table => out.line(format_args!("{letter} {}", printable(&change.path, "")))?,
             Listing::Json => items.push(json!({ "change": word, "path": change.path })),
         }
     }

@@ -72,8 +72,3 @@ pub(super) async fn open_streams<Q: Clone, A>(
 pub(super) async fn next<A>(answers: &mut Streaming<A>) -> Result<Option<A>, CallError> {
     answers.message().await.map_err(|status| CallError::Refused(status.into()))
 }
-
-/// A text from a container, without the characters that would control the user's terminal.
-pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
-}

@@ -1,11 +1,12 @@
 //! `cp`: copies files between this machine and a container. What comes from a container isn't trusted: `container_archive`
 //! unpacks it only at the place that the user has named.
 
-use super::container::{containers, next, open_streams, printable, reference};
+use super::container::{containers, next, open_streams, reference};
 use super::{INTERRUPTED, unless_interrupted};
 use crate::client::Client;
 use crate::error::Usage;
 use crate::output::Out;
+use crate::output::escape::printable;
 use crate::output::progress::Receiving;
 use anyhow::Context;
 use bytes::Bytes;
@@ -72,7 +73,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         out.note("Interrupted. Files that were complete stay at the destination.");
         return Ok(ExitCode::from(INTERRUPTED));
     };
-    warnings.iter().for_each(|warning| out.warning(printable(warning)));
+    warnings.iter().for_each(|warning| out.warning(printable(warning, "")));
     Ok(ExitCode::SUCCESS)
 }
 

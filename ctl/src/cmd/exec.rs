@@ -30,6 +30,9 @@ Examples:
   clusterctl exec -c writer site-0 ls                        in one of several containers
   clusterctl exec -i redis-0 -- tar x -C /data < data.tar    send standard input to the command
 
+`exec` returns when the command has ended. What the command has left in the background runs on,
+but its output is closed: redirect it, as in `server >/tmp/log 2>&1 &`.
+
 Everything after the task belongs to the command, with or without `--` before it. clusterctl exits
 with the exit code of the command. A task can't move while such a command runs in it.";
 

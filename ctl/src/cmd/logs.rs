@@ -1,16 +1,20 @@
 //! `logs`: prints what the containers of tasks have written. `logs -f` continues when the
 //! task moves to another node, and when the scheduler that sends the log is lost.
 
+mod lines;
+
 use crate::client::{ATTEMPT, Client, Patience};
 use crate::error::{CallError, Usage};
 use crate::object::{self, Kind, Object, bare};
-use crate::output::Out;
 use crate::output::text::rfc3339;
+use crate::output::{Out, is_terminal};
 use dray_model::ids::TaskId;
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream, Task, TaskPhase};
 use futures::{StreamExt, TryStreamExt, stream};
+use lines::Lines;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::{Code, Status, Streaming};
@@ -27,6 +31,10 @@ Examples:
   clusterctl logs site-0 -c writer          the log of one of several containers
   clusterctl logs shop                      the logs of all tasks of this workload
   clusterctl logs -f -l app=shop            the logs of all tasks with this label
+
+What the container wrote to standard error goes to standard error: add 2>&1 to search all of it.
+A pipe or a file gets the bytes as they were written. A terminal gets colours, and shows other
+control characters as \\x1b; add `2>&1 | cat` if you trust them.
 
 The log of a task moves with it. `logs -f` continues on the new node.";
 
@@ -129,6 +137,10 @@ struct Reading<'a> {
     prefix: String,
     /// The request for the next lines.
     request: LogsRequest,
+    /// Used if something is printed before each line.
+    lines: Lines,
+    /// The streams on which a part of a line was printed last.
+    unended: BTreeSet<Stream>,
 }
 
 impl<'a> Reading<'a> {
@@ -142,7 +154,15 @@ impl<'a> Reading<'a> {
             since_ms: args.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
             after: None,
         };
-        Reading { args, client, out, prefix: String::new(), request }
+        Reading {
+            args,
+            client,
+            out,
+            prefix: String::new(),
+            request,
+            lines: Lines::default(),
+            unended: BTreeSet::new(),
+        }
     }
 
     /// Prints the log, or a warning if it can't be read. Returns whether it could be read.
@@ -158,6 +178,16 @@ impl<'a> Reading<'a> {
     }
 
     async fn run(mut self) -> anyhow::Result<()> {
+        let copied = self.copy_all().await;
+        std::mem::take(&mut self.lines).rest().try_for_each(|line| self.print_line(&line))?;
+        // The shell's prompt gets a line of its own.
+        if let Some(stream) = self.unended.into_iter().find(|stream| is_terminal(*stream)) {
+            self.out.borrow_mut().log(stream, b"\n")?;
+        }
+        copied
+    }
+
+    async fn copy_all(&mut self) -> anyhow::Result<()> {
         let mut waiting = Waiting::default();
         let mut patience = Patience::Short;
         loop {
@@ -194,23 +224,24 @@ impl<'a> Reading<'a> {
         }
     }
 
-    fn print(&self, line: &LogLine) -> std::io::Result<()> {
-        let time = if self.args.timestamps { format!("{} ", rfc3339(line.at_ms)) } else { String::new() };
-        let text = ended_line(format!("{}{time}", self.prefix).as_bytes(), &line.text);
-        match line.stream() {
-            Stream::Stderr => self.out.borrow_mut().error_bytes(&text),
-            Stream::Stdout | Stream::Unspecified => self.out.borrow_mut().bytes(&text),
+    fn print(&mut self, piece: &LogLine) -> std::io::Result<()> {
+        if self.args.timestamps || !self.prefix.is_empty() {
+            return self.lines.add(piece).map_or(Ok(()), |line| self.print_line(&line));
         }
+        if piece.text.ends_with(b"\n") {
+            self.unended.remove(&piece.stream());
+        } else {
+            self.unended.insert(piece.stream());
+        }
+        self.out.borrow_mut().log(piece.stream(), &piece.text)
     }
-}
 
-/// Puts something before a line, and a line break at its end if it has none.
-pub(super) fn ended_line(before: &[u8], text: &[u8]) -> Vec<u8> {
-    let mut line = [before, text].concat();
-    if line.last() != Some(&b'\n') {
-        line.push(b'\n');
+    fn print_line(&self, line: &LogLine) -> std::io::Result<()> {
+        let time = if self.args.timestamps { format!("{} ", rfc3339(line.at_ms)) } else { String::new() };
+        self.out
+            .borrow_mut()
+            .log(line.stream(), &[self.prefix.as_bytes(), time.as_bytes(), &line.text].concat())
     }
-    line
 }
 
 /// Reads a log to its end, and gives each line to `each`.
@@ -222,9 +253,11 @@ pub(super) async fn read(
     let open = async |channel| TasksClient::new(channel).logs(request.clone()).await;
     let mut stream = client.call(open).await?;
     let broken = |status: Status| CallError::Refused(status.into());
+    let mut lines = Lines::default();
     while let Some(response) = stream.message().await.map_err(broken)? {
-        response.lines.into_iter().for_each(&mut *each);
+        response.lines.iter().filter_map(|piece| lines.add(piece)).for_each(&mut *each);
     }
+    lines.rest().for_each(each);
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Problems with manifests, as text for people.
 
 use super::source::Source;
+use crate::output::escape::printable;
 use std::fmt;
 
 /// A place in a file, counted from one.
@@ -59,9 +60,9 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.at)?;
         if !self.field.is_empty() {
-            write!(f, "{}: ", printable(&self.field))?;
+            write!(f, "{}: ", shortened(&self.field))?;
         }
-        write!(f, "{}", printable(&self.problem))?;
+        write!(f, "{}", shortened(&self.problem))?;
         self.snippet.as_ref().map_or(Ok(()), |snippet| write!(f, "\n{snippet}"))
     }
 }
@@ -92,7 +93,7 @@ fn snippet(line: &str, place: Place) -> String {
     const WIDTH: usize = 100;
     let first = place.column.saturating_sub(WIDTH / 2).max(1);
     let shown: String = line.chars().skip(first - 1).take(WIDTH).collect();
-    let shown = printable(&shown.replace('\t', " "));
+    let shown = shortened(&shown.replace('\t', " "));
     let number = place.line.to_string();
     let mark = " ".repeat(place.column - first);
     let length = word_length(line, place.column);
@@ -106,10 +107,9 @@ fn word_length(line: &str, column: usize) -> usize {
 }
 
 /// Replaces characters that would control the terminal, and cuts long texts.
-fn printable(text: &str) -> String {
+fn shortened(text: &str) -> String {
     const LENGTH: usize = 400;
-    let shown = |c: char| if c.is_control() && c != '\n' { '\u{fffd}' } else { c };
-    let mut short: String = text.chars().take(LENGTH).map(shown).collect();
+    let mut short = printable(&text.chars().take(LENGTH).collect::<String>(), "\n");
     if text.chars().nth(LENGTH).is_some() {
         short.push('…');
     }

@@ -3,6 +3,7 @@
 use super::{ApiObject, Cells, Facts, Interest, Kind};
 use crate::manifest::Spec;
 use crate::output::describe::{fields, section, when};
+use crate::output::escape::printable;
 use crate::output::migration::reason;
 use crate::output::table::pairs;
 use crate::output::text::{age, bytes, known, micros, rfc3339};
@@ -115,8 +116,7 @@ impl ApiObject for wire::Checkpoint {
         ]);
         let log: Vec<&str> = self.failure.lines().skip(1).collect();
         if !log.is_empty() {
-            let printable = log.join("\n").replace(|c: char| c.is_control() && c != '\n', "\u{fffd}");
-            text.push_str(&section("Log", &printable));
+            text.push_str(&section("Log", &printable(&log.join("\n"), "\n\t")));
         }
         if let Some(spec) = subject.spec {
             text.push_str(&section("Spec", &yaml(&Spec::try_from(spec)?)?));

@@ -2,6 +2,7 @@
 
 use super::{ApiObject, Cells, Facts, Interest, Kind};
 use crate::output::describe::{fields, section, when};
+use crate::output::escape::printable;
 use crate::output::migration::{
     figures, going, is_lent, is_over, per_second, percent, phases, reason, rounds, steps, terms,
 };
@@ -92,8 +93,7 @@ impl ApiObject for wire::Migration {
         }
         let log: Vec<&str> = self.failure.lines().skip(1).collect();
         if !log.is_empty() {
-            let printable = log.join("\n").replace(|c: char| c.is_control() && c != '\n', "\u{fffd}");
-            text.push_str(&section("Log", &printable));
+            text.push_str(&section("Log", &printable(&log.join("\n"), "\n\t")));
         }
         Ok(text)
     }

@@ -5,6 +5,7 @@
 
 pub(crate) mod describe;
 pub(crate) mod diff;
+pub(crate) mod escape;
 pub(crate) mod migration;
 pub(crate) mod progress;
 pub(crate) mod status;
@@ -18,6 +19,7 @@ pub(crate) mod word;
 use crate::error::Usage;
 use crate::object::Object;
 use clap::ValueEnum;
+use dray_proto::v1::Stream;
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -125,6 +127,13 @@ impl Out {
         self.err.flush()
     }
 
+    /// Prints a piece of a container's log to the stream that the container wrote it to. A file or a pipe gets the bytes as they are.
+    pub(crate) fn log(&mut self, stream: Stream, bytes: &[u8]) -> io::Result<()> {
+        let escaped = is_terminal(stream).then(|| escape::log_text(bytes));
+        let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
+        if stream == Stream::Stderr { self.error_bytes(bytes) } else { self.bytes(bytes) }
+    }
+
     /// Colours a text for standard output, if colours appear there.
     pub(crate) fn tinted(&self, tint: Tint, text: &str) -> String {
         if self.out_color { tint.paint(text) } else { text.to_owned() }
@@ -149,7 +158,7 @@ impl Out {
 
     /// A message may come from an image or from another program. It must not control the terminal.
     fn labelled(&mut self, label: &str, text: &str) {
-        let text = text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "\u{fffd}");
+        let text = escape::printable(text, "\n\t");
         self.note(format_args!("{label} {text}"));
     }
 
@@ -217,6 +226,11 @@ pub(crate) fn yaml(value: &impl Serialize) -> anyhow::Result<String> {
         text.push('\n');
     }
     Ok(text)
+}
+
+/// Whether this stream of `clusterctl` is a terminal.
+pub(crate) fn is_terminal(stream: Stream) -> bool {
+    if stream == Stream::Stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() }
 }
 
 fn is_broken_pipe(error: &anyhow::Error) -> bool {

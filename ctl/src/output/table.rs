@@ -1,5 +1,6 @@
 //! Tables as kubectl prints them: no borders, three spaces between columns.
 
+use super::escape::printable;
 use super::{Format, Style};
 use crate::object::{Kind, Object};
 use comfy_table::{ContentArrangement, Table, presets};
@@ -14,7 +15,7 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     }
     // A line break in a cell would break the row, and other control characters would
     // control the terminal.
-    let flat = |cell: &String| cell.replace(char::is_control, " ");
+    let flat = |cell: &String| printable(&cell.replace(['\n', '\r', '\t'], " "), "");
     table.add_rows(rows.iter().map(|row| row.iter().map(flat).collect::<Vec<_>>()));
     table.discover_columns();
     for column in table.column_iter_mut() {

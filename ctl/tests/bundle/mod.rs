@@ -43,7 +43,7 @@ fn telltale(logs: Seen<wire::LogsRequest>) -> Script {
             let line = |text: &str| wire::LogLine {
                 at_ms: 1,
                 stream: wire::Stream::Stderr.into(),
-                text: text.as_bytes().to_vec().into(),
+                text: format!("{text}\n").into(),
             };
             // In the middle of what is cut, too.
             let long = format!("{}{}", "battery staple".repeat(10), "x".repeat((256 << 10) - 70));

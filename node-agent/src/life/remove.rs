@@ -12,6 +12,8 @@ use agent_core::Event;
 use anyhow::{Context as _, Result};
 use container_runtime::remove_tree;
 use dray_model::ids::InstanceId;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use std::path::Path;
 use std::time::Duration;
 
 /// What becomes of the things that can outlive a container.
@@ -74,11 +76,24 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
 
 fn delete(machine: &Machine, member: &Member, rest: Rest) -> Result<()> {
     let previous = previous_log_dir(machine, member);
-    remove_tree(&previous)?;
     let current = log_dir(machine, member);
-    if rest == Rest::Keep && current.is_dir() {
-        std::fs::rename(&current, &previous)?;
+    match rest {
+        Rest::Discard => remove_tree(&previous)?,
+        Rest::Keep if current.is_dir() => keep_log(&current, &previous)?,
+        Rest::Keep => {}
     }
     machine.runtime.delete(&runtime_id(member))?;
     Ok(remove_tree(&dump_dir(machine, member))?)
+}
+
+/// Makes a log the previous one. There is no moment without a previous log: the older one changes places with it, and is removed
+/// with the container.
+fn keep_log(current: &Path, previous: &Path) -> Result<()> {
+    if !previous.exists() {
+        return Ok(std::fs::rename(current, previous)?);
+    }
+    // Whoever follows the log must not find the older one in its place.
+    let aside = current.with_extension("ended");
+    std::fs::rename(current, &aside)?;
+    Ok(renameat_with(CWD, &aside, CWD, previous, RenameFlags::EXCHANGE)?)
 }

@@ -1,26 +1,33 @@
 //! Runs a command in a task's container, and streams its input and output.
 //!
-//! Each command has three threads, for its output, its errors and its end, and one async task for its input. When the
-//! caller hangs up, the command is killed.
+//! A command that runs holds no thread. When the caller hangs up, the command is killed. When the command has ended, the caller
+//! gets all that it has written. Processes that it has left behind are not waited for, and their output is closed.
 
 use super::chosen::Chosen;
+use super::pipes::{watched, write_all};
+use super::threads::rationed;
 use super::{Agent, Answers};
 use anyhow::anyhow;
 use container_runtime::{Exec, ExecError, ExecRequest as Order, ExecStdio, TerminalSize};
 use dray_proto::v1::exec_request::Message;
 use dray_proto::v1::exec_response::Message as Said;
 use dray_proto::v1::{ContainerRef, ExecRequest, ExecResponse, ExecStart};
-use rustix::net::{Shutdown, shutdown};
+use futures::future::join_all;
 use rustix::termios::{Winsize, tcsetwinsize};
-use std::fs::File;
-use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// How many bytes go into one message.
 const CHUNK_BYTES: usize = 32 << 10;
+/// How long output may still come after a command's end, for instance from a `tee` that the command has started.
+const OUTPUT_GRACE: Duration = Duration::from_millis(250);
+/// More bytes than a terminal can keep unread.
+const TERMINAL_BYTES_MAX: usize = 1 << 20;
 
 type Answer = mpsc::Sender<Result<ExecResponse, Status>>;
 
@@ -40,12 +47,16 @@ pub(super) async fn exec(
     }
     let container = chosen.running(&agent).await?;
     let order = order(&start);
-    let begun = agent.machine.blocking(move |machine| Ok(container.exec(&machine.runtime, &order))).await;
+    let begun = rationed(move || container.exec(&agent.machine.runtime, &order)).await;
     let mut exec = begun.map_err(|error| super::failed(&error))?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("the command has no input and output"))?;
     let (answer, answers) = mpsc::channel(16);
-    let attended = Ends::of(stdio, start.stdin).and_then(|ends| attend(exec, ends, requests, answer));
-    attended.map_err(|error| super::failed(&error.into()))?;
+    let (ends, line) = (Ends::of(stdio, start.stdin)?, watched(exec.as_fd().try_clone_to_owned()?)?);
+    let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
+    tokio::spawn(async move {
+        attend(exec, &line, &ends.outputs, &answer).await;
+        input.abort();
+    });
     Ok(ReceiverStream::new(answers))
 }
 
@@ -67,13 +78,13 @@ fn refused(error: ExecError) -> Status {
     Status::failed_precondition(message)
 }
 
-/// Makes the message for a piece of output.
-type Wrap = fn(bytes::Bytes) -> Said;
+/// An output of a command, and what makes a message of its bytes.
+type Output = (AsyncFd<OwnedFd>, fn(bytes::Bytes) -> Said);
 
 /// This agent's ends of a command's input and output.
 struct Ends {
-    outputs: Vec<(OwnedFd, Wrap)>,
-    input: Option<OwnedFd>,
+    outputs: Vec<Output>,
+    input: Option<AsyncFd<OwnedFd>>,
     terminal: Option<OwnedFd>,
 }
 
@@ -81,83 +92,82 @@ impl Ends {
     fn of(stdio: ExecStdio, has_input: bool) -> std::io::Result<Ends> {
         match stdio {
             ExecStdio::Pipes { stdin, stdout, stderr } => Ok(Ends {
-                outputs: vec![(stdout, Said::Stdout), (stderr, Said::Stderr)],
-                input: has_input.then_some(stdin),
+                outputs: vec![(unblocked(stdout)?, Said::Stdout), (unblocked(stderr)?, Said::Stderr)],
+                input: has_input.then_some(unblocked(stdin)?),
                 terminal: None,
             }),
             ExecStdio::Terminal { master } => Ok(Ends {
-                outputs: vec![(master.try_clone()?, Said::Stdout)],
-                input: Some(master.try_clone()?),
+                outputs: vec![(unblocked(master.try_clone()?)?, Said::Stdout)],
+                input: Some(unblocked(master.try_clone()?)?),
                 terminal: Some(master),
             }),
         }
     }
 }
 
-/// Starts the threads that pass input and output on.
-fn attend(
-    mut exec: Exec,
-    ends: Ends,
-    requests: Streaming<ExecRequest>,
-    answer: Answer,
-) -> std::io::Result<()> {
-    let line = exec.as_fd().try_clone_to_owned()?;
-    let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
-    let outputs: Vec<_> = ends
-        .outputs
-        .into_iter()
-        .map(|(fd, said)| {
-            let answer = answer.clone();
-            tokio::task::spawn_blocking(move || pump(fd, said, &answer))
-        })
-        .collect();
-    let waiting = tokio::task::spawn_blocking(move || exec.wait());
-    tokio::spawn(async move {
-        let ended = tokio::select! {
-            ended = waiting => ended.ok(),
-            // Cutting the connection kills the command.
-            () = answer.closed() => {
-                let _ = shutdown(&line, Shutdown::Both);
-                None
-            }
-        };
-        input.abort();
-        for output in outputs {
-            let _ = output.await;
-        }
-        let last = match ended {
-            Some(Ok(exit)) => Ok(ExecResponse { message: Some(Said::ExitCode(exit.code)) }),
-            Some(Err(error)) => Err(refused(error)),
-            None => return,
-        };
-        let _ = answer.send(last).await;
-    });
-    Ok(())
+fn unblocked(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
+    rustix::io::ioctl_fionbio(&fd, true)?;
+    watched(fd)
 }
 
-/// Passes a command's output on, until the output ends or nobody listens.
-fn pump(fd: OwnedFd, said: Wrap, answer: &Answer) {
-    let mut file = File::from(fd);
-    let mut buffer = vec![0; CHUNK_BYTES];
+/// Passes a command's output on, and then its exit code. `line` is readable when the command has ended.
+async fn attend(mut exec: Exec, line: &AsyncFd<OwnedFd>, outputs: &[Output], answer: &Answer) {
+    let pumps = join_all(outputs.iter().map(|output| pump(output, line, answer)));
+    let has_ended = tokio::select! {
+        // If the caller is gone, nobody misses the output.
+        _ = async { tokio::join!(pumps, line.readable()) } => true,
+        () = answer.closed() => false,
+    };
+    // Dropping `exec` kills a command that still runs, and waits for its helper.
+    let Ok(Some(ended)) = rationed(move || has_ended.then(|| exec.wait())).await else { return };
+    let last = ended.map(|exit| ExecResponse { message: Some(Said::ExitCode(exit.code)) });
+    let _ = answer.send(last.map_err(refused)).await;
+}
+
+/// Passes one output on, until it ends or the command has ended.
+async fn pump((fd, said): &Output, line: &AsyncFd<OwnedFd>, answer: &Answer) -> Option<()> {
+    let send = |bytes: Vec<u8>| answer.send(Ok(ExecResponse { message: Some(said(bytes.into())) }));
+    let mut over = std::pin::pin!(async {
+        let _ended = line.readable().await;
+        tokio::time::sleep(OUTPUT_GRACE).await;
+    });
     loop {
-        // When its command has ended, a terminal gives an error instead of an end.
-        let Ok(count @ 1..) = file.read(&mut buffer) else { return };
-        let message = Some(said(buffer[..count].to_vec().into()));
-        if answer.blocking_send(Ok(ExecResponse { message })).is_err() {
-            return;
+        tokio::select! {
+            // A read that is cancelled has taken nothing.
+            bytes = fd.async_io(Interest::READABLE, read) => send(bytes.ok()?).await.ok()?,
+            () = &mut over => break,
         }
+    }
+    // If the caller is slow, the pipe still has output of the command. What comes after a pipe's size is of other processes.
+    let mut left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
+    while left > 0 {
+        let bytes = read(fd.get_ref()).ok()?;
+        left = left.saturating_sub(bytes.len());
+        send(bytes).await.ok()?;
+    }
+    Some(())
+}
+
+/// Reads what is there. The end of a pipe is an error, as that of a terminal is.
+fn read(fd: &OwnedFd) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(CHUNK_BYTES);
+    match rustix::io::read(fd, rustix::buffer::spare_capacity(&mut bytes))? {
+        0 => Err(std::io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(bytes),
     }
 }
 
 /// Passes the caller's input on, until the input ends.
-async fn feed(mut requests: Streaming<ExecRequest>, input: Option<OwnedFd>, terminal: Option<OwnedFd>) {
-    let mut input = input.map(File::from);
+async fn feed(
+    mut requests: Streaming<ExecRequest>,
+    mut input: Option<AsyncFd<OwnedFd>>,
+    terminal: Option<OwnedFd>,
+) {
     while let Ok(Some(request)) = requests.message().await {
         match request.message {
             Some(Message::Stdin(bytes)) => {
-                let Some(mut file) = input.take() else { continue };
-                let written = tokio::task::spawn_blocking(move || file.write_all(&bytes).map(|()| file));
-                input = written.await.ok().and_then(Result::ok);
+                let Some(open) = input.take() else { continue };
+                input = write_all(&open, &bytes).await.is_ok().then_some(open);
             }
             Some(Message::Resize(size)) => resize(terminal.as_ref(), size.rows, size.columns),
             Some(Message::StdinClosed(_)) => input = None,

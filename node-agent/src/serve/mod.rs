@@ -10,7 +10,9 @@ mod image;
 mod logs;
 mod node_images;
 mod offer;
+mod pipes;
 mod preflight;
+mod threads;
 
 use crate::checkpoint::Checkpoints;
 use crate::contact::Contact;

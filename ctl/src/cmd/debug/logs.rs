@@ -3,7 +3,7 @@
 use super::collect::{Collector, file_name, is_silence};
 use super::tail::Tail;
 use crate::client::Client;
-use crate::cmd::logs::{ended_line, read};
+use crate::cmd::logs::read;
 use crate::output::text::rfc3339;
 use anyhow::Result;
 use dray_proto::v1::{LogLine, LogsRequest, Stream, Task};
@@ -117,5 +117,5 @@ fn shown(line: &LogLine) -> Vec<u8> {
         Stream::Stderr => "stderr",
         Stream::Stdout | Stream::Unspecified => "stdout",
     };
-    ended_line(format!("{} {stream} ", rfc3339(line.at_ms)).as_bytes(), &line.text)
+    [format!("{} {stream} ", rfc3339(line.at_ms)).as_bytes(), &line.text].concat()
 }

@@ -3,6 +3,7 @@
 use super::{build, report};
 use crate::client::{Client, Patience};
 use crate::error::CallError;
+use crate::output::escape::printable;
 use crate::output::progress::Waiting;
 use crate::output::text::bytes;
 use crate::output::{Format, Out, table};
@@ -183,9 +184,7 @@ async fn follow(mut news: Streaming<ImageNews>, what: &str, out: &mut Out) -> an
         let next = news.message().await.map_err(|status| CallError::Refused(status.into()))?;
         match next.context("the scheduler has ended its answer early; try again")?.news {
             Some(News::Done(image)) => return Ok(image),
-            Some(News::Note(note)) => {
-                line.keep(out, &format!("{what}: {}", note.replace(char::is_control, " ")))
-            }
+            Some(News::Note(note)) => line.keep(out, &format!("{what}: {}", printable(&note, ""))),
             Some(News::Progress(ImageProgress { total_bytes: 0, .. })) => {
                 line.say(out, format!("{what}: asking the registry"))
             }

@@ -4,8 +4,8 @@
 //! its place in that row (`00000000000001048501.log`), and only the last one grows. So a file is the same on every node
 //! that the container comes to, and a line can be found again by its place.
 //!
-//! A line is `{"t":"2026-01-31T12:00:00.000000Z","s":"stdout","m":"text"}`, with `"p":true` if the text goes on in the
-//! next line of the same stream.
+//! A line is `{"t":"2026-01-31T12:00:00.000000Z","s":"stdout","m":"text"}`, with `"p":true` if no line break follows the
+//! text. If the bytes are not UTF-8, `"b"` has them in Base64, and `"m"` is only for agents of earlier versions.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -14,6 +14,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use humantime::format_rfc3339_micros;
 use serde::Serialize;
 
@@ -46,6 +47,8 @@ struct Record<'a> {
     t: &'a str,
     s: &'static str,
     m: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    b: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     p: bool,
 }
@@ -61,6 +64,8 @@ pub(super) struct Log {
     begins: u64,
     written: u64,
     pending: Vec<u8>,
+    /// Whether the last record has only a part of a line.
+    within_line: bool,
 }
 
 impl Log {
@@ -73,7 +78,15 @@ impl Log {
         let begins = files.into_keys().next_back().unwrap_or(0);
         let file = open_file(dir, begins)?;
         let written = file.metadata()?.len();
-        Ok(Self { dir: dir.to_owned(), limits, file, begins, written, pending: Vec::new() })
+        Ok(Self {
+            dir: dir.to_owned(),
+            limits,
+            file,
+            begins,
+            written,
+            pending: Vec::new(),
+            within_line: false,
+        })
     }
 
     /// Opens the log again, because files of another node have been put there.
@@ -89,14 +102,16 @@ impl Log {
 
     /// Adds one line, which [`Log::flush`] writes.
     pub(super) fn push(&mut self, stream: &'static str, text: &[u8], goes_on: bool) -> io::Result<()> {
+        let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
         let text = String::from_utf8_lossy(text);
         let before = self.pending.len();
         let time = format_rfc3339_micros(SystemTime::now()).to_string();
-        serde_json::to_writer(&mut self.pending, &Record { t: &time, s: stream, m: &text, p: goes_on })?;
+        serde_json::to_writer(&mut self.pending, &Record { t: &time, s: stream, m: &text, b, p: goes_on })?;
         self.pending.push(b'\n');
-        if self.written + self.pending.len() as u64 > self.limits.file_bytes
-            && self.written + before as u64 > 0
-        {
+        // A file may grow to twice its size to end a line. So removing the oldest file leaves no half line.
+        let most = self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
+        self.within_line = goes_on;
+        if self.written + self.pending.len() as u64 > most && self.written + before as u64 > 0 {
             let line = self.pending.split_off(before);
             self.flush()?;
             self.rotate()?;
@@ -215,5 +230,18 @@ mod tests {
             read(dir).into_iter().map(|(begins, text)| (begins, text.len())).collect()
         };
         assert_eq!(shape(here.path()), shape(there.path()));
+    }
+
+    #[test]
+    fn a_file_ends_with_a_line_unless_the_line_has_no_end() {
+        let (dir, mut log) = begin(LogLimits { file_bytes: 300, files: 3 });
+        for piece in 1..=30 {
+            log.push("stdout", b"piece", piece % 3 != 0).expect("push");
+        }
+        log.flush().expect("flush");
+        assert!(read(dir.path()).iter().all(|(_, text)| text.lines().count() % 3 == 0));
+        (0..100).for_each(|_| log.push("stdout", b"piece", true).expect("push"));
+        log.flush().expect("flush");
+        assert!(read(dir.path()).iter().all(|(_, text)| text.len() <= 600));
     }
 }

@@ -107,7 +107,7 @@ struct Shim {
 /// Something to attend to.
 #[derive(Debug, Clone, Copy)]
 enum Ready {
-    Output(usize),
+    Output,
     Pager,
     InitExit,
     LeaseEnd,
@@ -220,9 +220,8 @@ impl Shim {
         let pager = self.filling.descriptors();
         sources.extend(pager.map(|fd| (Ready::Pager, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
         sources.extend(self.restoring.iter().map(|criu| (Ready::CriuEnd, PollFd::new(criu, PollFlags::IN))));
-        let pipes = self.output.iter().flat_map(Output::open_pipes);
-        sources
-            .extend(pipes.map(|(i, pipe)| (Ready::Output(i), PollFd::from_borrowed_fd(pipe, PollFlags::IN))));
+        let written = self.output.iter().map(Output::written);
+        sources.extend(written.map(|fd| (Ready::Output, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
         let (names, mut fds): (Vec<Ready>, Vec<PollFd<'_>>) = sources.into_iter().unzip();
         match poll(&mut fds, None) {
             Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
@@ -234,7 +233,7 @@ impl Shim {
 
     fn handle(&mut self, ready: Ready) {
         match ready {
-            Ready::Output(index) => self.on_output(index),
+            Ready::Output => self.on_output(),
             Ready::Pager => self.on_pager(),
             Ready::InitExit => self.on_init_exit(),
             Ready::LeaseEnd => self.on_lease_end(),
@@ -258,9 +257,9 @@ impl Shim {
         }
     }
 
-    fn on_output(&mut self, index: usize) {
+    fn on_output(&mut self) {
         if let Some(output) = &mut self.output
-            && let Err(cause) = output.serve(index)
+            && let Err(cause) = output.serve()
         {
             complain("write the log", &cause);
         }

@@ -1,11 +1,16 @@
 //! A container's standard output and error: from its pipes into its log, line by line.
 //!
 //! A container with a terminal has one stream, which is read from the terminal's master.
+//!
+//! Two pipes have no common order. But epoll(7) lists them in the order in which they became readable, and they are read in this
+//! order. Only a program that changes between the streams twice before the shim has read can have its lines overtake each other.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use rustix::buffer::spare_capacity;
+use rustix::event::{Timespec, epoll};
 use rustix::fs::{Mode, fchmod, fchown};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Gid, Uid};
@@ -14,8 +19,14 @@ use super::attached::{Heard, Listeners};
 use super::input::Input;
 use super::log::Log;
 
-/// A line longer than this is split.
+/// A longer line takes several records of the log.
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
+
+/// How many times one stream is read before the other has its turn. That empties a pipe of the usual size.
+const READS_IN_A_ROW: usize = 8;
+
+/// Edge-triggered, so that a pipe that was emptied loses its place in the order.
+const WRITTEN: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
 
 /// The container's ends of its pipes.
 #[derive(Debug)]
@@ -29,6 +40,8 @@ pub(super) struct ContainerEnds {
 #[derive(Debug)]
 pub(super) struct Output {
     streams: Vec<Stream>,
+    /// An epoll instance with the open streams, by index.
+    written: OwnedFd,
     log: Log,
     buffer: Vec<u8>,
     input: Option<Input>,
@@ -55,9 +68,20 @@ impl Output {
         let stream =
             |name, pipe: OwnedFd| Stream { name, pipe: pipe.into(), partial: Vec::new(), open: true };
         let streams = vec![stream("stdout", stdout_pipe), stream("stderr", stderr_pipe)];
+        let written = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        for (index, stream) in streams.iter().enumerate() {
+            epoll::add(&written, &stream.pipe, key(index), WRITTEN)?;
+        }
         let buffer = vec![0; LINE_BYTES_MAX];
-        let output =
-            Self { streams, log, buffer, input: None, terminal: None, listeners: Listeners::default() };
+        let output = Self {
+            streams,
+            written,
+            log,
+            buffer,
+            input: None,
+            terminal: None,
+            listeners: Listeners::default(),
+        };
         Ok((output, ContainerEnds { stdin: None, stdout, stderr }))
     }
 
@@ -72,9 +96,12 @@ impl Output {
     pub(super) fn read_terminal(&mut self) -> io::Result<()> {
         let Some(master) = &self.terminal else { return Ok(()) };
         rustix::io::ioctl_fionbio(master, true)?;
+        if self.streams[0].open {
+            epoll::delete(&self.written, &self.streams[0].pipe)?;
+        }
         self.streams[0].pipe = master.try_clone()?.into();
         self.streams[0].open = true;
-        Ok(())
+        Ok(epoll::add(&self.written, &self.streams[0].pipe, key(0), WRITTEN)?)
     }
 
     /// Where the container's input is written: its terminal or its pipe.
@@ -82,36 +109,32 @@ impl Output {
         self.terminal.as_ref().map(AsFd::as_fd).or(self.input.as_ref().map(Input::writer))
     }
 
-    /// The pipes to wait for, by index.
-    pub(super) fn open_pipes(&self) -> impl Iterator<Item = (usize, BorrowedFd<'_>)> {
-        self.streams
-            .iter()
-            .enumerate()
-            .filter(|(_, stream)| stream.open)
-            .map(|(i, stream)| (i, stream.pipe.as_fd()))
+    /// A descriptor that is readable when [`Output::serve`] has something to do.
+    pub(super) fn written(&self) -> BorrowedFd<'_> {
+        self.written.as_fd()
     }
 
-    /// Takes one helping from a pipe that is readable.
-    pub(super) fn serve(&mut self, index: usize) -> io::Result<()> {
-        self.read_once(index)?;
-        self.log.flush()
+    /// Brings what the container has written into the log.
+    pub(super) fn serve(&mut self) -> io::Result<()> {
+        let mut read = Ok(());
+        for index in self.in_order()? {
+            // Also after an error: epoll doesn't list a stream twice.
+            read = read.and(self.read_turn(index));
+        }
+        read.and(self.log.flush())
     }
 
     /// Takes all that is left, when the container is gone.
     pub(super) fn drain(&mut self) -> io::Result<()> {
-        for index in 0..self.streams.len() {
-            while self.streams[index].open && self.read_once(index)? {}
-            self.end_line(index)?;
-        }
+        self.read_all()?;
+        (0..self.streams.len()).try_for_each(|index| self.end_line(index))?;
         self.log.flush()
     }
 
     /// The container is frozen: takes what is in the pipes, and puts lines that it hasn't ended beside the log. Whoever lets
     /// it go on, here or on another node, begins with [`Output::take_up`].
     pub(super) fn put_aside(&mut self) -> io::Result<()> {
-        for index in 0..self.streams.len() {
-            while self.streams[index].open && self.read_once(index)? {}
-        }
+        self.read_all()?;
         self.log.flush()?;
         for stream in self.streams.iter_mut().filter(|stream| !stream.partial.is_empty()) {
             let path = self.log.beside(stream.name);
@@ -139,8 +162,33 @@ impl Output {
         self.input.as_mut().map_or(Ok(()), Input::take_up)
     }
 
-    /// `false` when nothing was there.
-    fn read_once(&mut self, index: usize) -> io::Result<bool> {
+    /// The streams that have something to read. The one that was written to first comes first.
+    fn in_order(&self) -> io::Result<Vec<usize>> {
+        let mut events = Vec::with_capacity(self.streams.len());
+        epoll::wait(&self.written, spare_capacity(&mut events), Some(&Timespec::default()))?;
+        Ok(events.into_iter().filter_map(|event| usize::try_from({ event.data }.u64()).ok()).collect())
+    }
+
+    fn read_all(&mut self) -> io::Result<()> {
+        self.serve()?;
+        for index in 0..self.streams.len() {
+            while self.streams[index].open && self.read_once(index)? > 0 {}
+        }
+        Ok(())
+    }
+
+    fn read_turn(&mut self, index: usize) -> io::Result<()> {
+        let mut reads = (0..READS_IN_A_ROW).map(|_| self.read_once(index));
+        let last = reads.find(|read| !matches!(read, Ok(LINE_BYTES_MAX)));
+        if self.streams[index].open {
+            // If something is left in the pipe, this lists the pipe again.
+            epoll::modify(&self.written, &self.streams[index].pipe, key(index), WRITTEN)?;
+        }
+        last.transpose().map(drop)
+    }
+
+    /// Returns how many bytes were there.
+    fn read_once(&mut self, index: usize) -> io::Result<usize> {
         let stream = &mut self.streams[index];
         // A terminal that everybody has closed gives an error instead of an end.
         let ended =
@@ -148,17 +196,18 @@ impl Output {
         match stream.pipe.read(&mut self.buffer).or_else(ended) {
             Ok(0) => {
                 stream.open = false;
+                epoll::delete(&self.written, &stream.pipe)?;
                 self.end_line(index)?;
-                Ok(false)
+                Ok(0)
             }
             Ok(length) => {
                 let bytes = &self.buffer[..length];
                 self.listeners.tell(if index == 0 { Heard::Stdout(bytes) } else { Heard::Stderr(bytes) });
                 stream.take(bytes, &mut self.log)?;
-                Ok(true)
+                Ok(length)
             }
-            Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => Ok(false),
-            Err(cause) if cause.kind() == io::ErrorKind::Interrupted => Ok(true),
+            Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            Err(cause) if cause.kind() == io::ErrorKind::Interrupted => self.read_once(index),
             Err(cause) => Err(cause),
         }
     }
@@ -169,7 +218,7 @@ impl Output {
             return Ok(());
         }
         let line = std::mem::take(&mut stream.partial);
-        self.log.push(stream.name, &line, false)
+        self.log.push(stream.name, &line, true)
     }
 }
 
@@ -183,7 +232,7 @@ impl Stream {
             };
             self.partial.extend_from_slice(text);
             while self.partial.len() > LINE_BYTES_MAX {
-                let rest = self.partial.split_off(LINE_BYTES_MAX);
+                let rest = self.partial.split_off(cut(&self.partial));
                 let full = std::mem::replace(&mut self.partial, rest);
                 log.push(self.name, &full, true)?;
             }
@@ -194,6 +243,15 @@ impl Stream {
         }
         Ok(())
     }
+}
+
+/// Where to split a line that is too long for one record: not within a character of UTF-8.
+fn cut(line: &[u8]) -> usize {
+    (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX).rfind(|at| line[*at] & 0xc0 != 0x80).unwrap_or(LINE_BYTES_MAX)
+}
+
+fn key(index: usize) -> epoll::EventData {
+    epoll::EventData::new_u64(index as u64)
 }
 
 /// Our end, which doesn't block, and the container's.
@@ -247,15 +305,16 @@ mod tests {
         let mut stdout = File::from(ends.stdout);
         for piece in [&b"one\ntw"[..], b"o\n\n\xff", b"end"] {
             stdout.write_all(piece).expect("write");
-            output.serve(0).expect("serve");
+            output.serve().expect("serve");
         }
-        File::from(ends.stderr).write_all(&vec![b'x'; LINE_BYTES_MAX + 1]).expect("write");
         drop(stdout);
+        writeln!(File::from(ends.stderr), "{}ü", "x".repeat(LINE_BYTES_MAX - 1)).expect("write");
         output.drain().expect("drain");
         let lines = read(dir.path());
         let messages = messages(&lines);
         assert_eq!(messages[..4], ["one", "two", "", "\u{fffd}end"]);
-        assert_eq!((messages[4].len(), messages[5]), (LINE_BYTES_MAX, "x"));
+        assert_eq!((messages[4].len(), messages[5]), (LINE_BYTES_MAX - 1, "ü"));
+        assert_eq!((&lines[3]["b"], &lines[3]["p"]), (&"/2VuZA==".into(), &true.into()));
         assert_eq!((&lines[4]["p"], &lines[5]["p"]), (&serde_json::json!(true), &serde_json::Value::Null));
     }
 
@@ -279,5 +338,19 @@ mod tests {
         drop(stdout);
         source.drain().expect("drain");
         assert_eq!(messages(&read(dir.path()))[3..], ["beügun"]);
+    }
+
+    #[test]
+    fn the_stream_that_was_written_first_comes_first() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut output, ends) = begin(dir.path());
+        let mut pipes = [ends.stdout, ends.stderr].map(File::from);
+        let long = "x".repeat(LINE_BYTES_MAX);
+        for first in [0, 1, 1, 0] {
+            writeln!(pipes[first], "{long}first").expect("write");
+            writeln!(pipes[1 - first], "second").expect("write");
+            output.serve().expect("serve");
+        }
+        assert!(messages(&read(dir.path())) == [&long, "first", "second"].repeat(4));
     }
 }

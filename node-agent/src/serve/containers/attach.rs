@@ -2,6 +2,7 @@
 
 use crate::serve::chosen::Chosen;
 use crate::serve::exec::resize;
+use crate::serve::pipes::{watched, write_all};
 use crate::serve::{Agent, Answers, failed};
 use anyhow::Context as _;
 use container_runtime::Heard;
@@ -60,11 +61,6 @@ pub(super) async fn attach(
     Ok(ReceiverStream::new(answers))
 }
 
-#[expect(deprecated, reason = "an OwnedFd keeps its descriptor; what replaces this is unsafe")]
-fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::new(fd)
-}
-
 async fn say(answer: &Answer, said: Said) {
     // A caller that is gone needs no answer.
     let _ = answer.send(Ok(AttachResponse { message: Some(said) })).await;
@@ -99,20 +95,6 @@ async fn feed(
                 resize(Some(input.get_ref()), size.rows, size.columns)
             }
             Some(Message::Start(_) | Message::Stdin(_) | Message::Resize(_)) | None => {}
-        }
-    }
-    Ok(())
-}
-
-async fn write_all(input: &AsyncFd<OwnedFd>, mut bytes: &[u8]) -> io::Result<()> {
-    while !bytes.is_empty() {
-        let mut ready = input.writable().await?;
-        // A full terminal that the container has closed is "writable" for ever.
-        if ready.ready().is_write_closed() {
-            return Err(io::ErrorKind::BrokenPipe.into());
-        }
-        if let Ok(written) = ready.try_io(|fd| Ok(rustix::io::write(fd, bytes)?)) {
-            bytes = &bytes[written?..];
         }
     }
     Ok(())

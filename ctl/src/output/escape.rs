@@ -1,0 +1,59 @@
+//! Keeps texts of containers, images and other programs from controlling the user's terminal.
+
+/// Writes control characters as `\x1b`, except those in `kept`.
+pub(crate) fn printable(text: &str, kept: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for letter in text.chars() {
+        if letter.is_control() && !kept.contains(letter) {
+            shown.push_str(&format!("\\x{:02x}", u32::from(letter)));
+        } else {
+            shown.push(letter);
+        }
+    }
+    shown
+}
+
+/// A line of a log, or a part of one, for a terminal. Colours stay, but end with the text. All other sequences are shown.
+pub(super) fn log_text(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    // A container with a terminal ends its lines with a carriage return, too.
+    let (text, end) =
+        text.strip_suffix('\n').map_or((&*text, ""), |line| (line.trim_end_matches('\r'), "\n"));
+    let mut parts = text.split('\x1b');
+    let (mut shown, mut reset) = (printable(parts.next().unwrap_or_default(), "\t"), "");
+    for part in parts {
+        if is_colour(part) {
+            shown.push('\x1b');
+            reset = "\x1b[0m";
+        } else {
+            shown.push_str("\\x1b");
+        }
+        shown.push_str(&printable(part, "\t"));
+    }
+    shown + reset + end
+}
+
+/// Whether the text after an escape character chooses a colour or a weight (ECMA-48, "Select Graphic Rendition").
+fn is_colour(text: &str) -> bool {
+    let is_parameter = |c: char| c.is_ascii_digit() || c == ';' || c == ':';
+    text.strip_prefix('[').is_some_and(|rest| rest.trim_start_matches(is_parameter).starts_with('m'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_colours_reach_a_terminal() {
+        for (printed, shown) in [
+            (&b"a\tb\r\n"[..], "a\tb\n"),
+            (b"\x1b[1;38:5:9mred\n", "\x1b[1;38:5:9mred\x1b[0m\n"),
+            (b"\x1b]52;c;eA==\x07", r"\x1b]52;c;eA==\x07"),
+            (b"\x1b[2J\x1b[>4;2m\x1b[3", r"\x1b[2J\x1b[>4;2m\x1b[3"),
+            (b"bad\rgood\x08", r"bad\x0dgood\x08"),
+            (b"\xc2\x9b2J\x9b2J", "\\x9b2J\u{fffd}2J"),
+        ] {
+            assert_eq!(log_text(printed), shown);
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Reads a container's log, file by file, also while the log grows.
+
+use anyhow::{Context as _, Result};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use container_runtime::log_files;
+use dray_proto::v1::{LogLine, LogPlace, Stream};
+use serde::Deserialize;
+use std::fs::File;
+use std::io::{BufRead, BufReader, ErrorKind, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+/// A line, or a part of a long line, and its place in the log. The last piece of a line ends with the line break.
+pub(super) type Piece = (LogPlace, LogLine);
+
+/// One line of the log, as the shim writes it.
+#[derive(Deserialize)]
+struct Record {
+    t: String,
+    s: String,
+    m: String,
+    b: Option<String>,
+    #[serde(default)]
+    p: bool,
+}
+
+impl From<Record> for LogLine {
+    fn from(record: Record) -> LogLine {
+        let at = humantime::parse_rfc3339(&record.t).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let stream = if record.s == "stderr" { Stream::Stderr } else { Stream::Stdout };
+        let exact = record.b.and_then(|bytes| BASE64_STANDARD.decode(bytes).ok());
+        let mut text = exact.unwrap_or_else(|| record.m.into_bytes());
+        if !record.p {
+            text.push(b'\n');
+        }
+        let at_ms = at.map_or(0, |at| u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
+        LogLine { at_ms, stream: stream.into(), text: text.into() }
+    }
+}
+
+/// A log, and how far it was read.
+pub(super) struct Log {
+    dir: PathBuf,
+    /// The file that is being read. There is none before the first line.
+    file: Option<LogFile>,
+}
+
+impl Log {
+    /// Opens a log at its beginning. If it has the line `after`, reading goes on behind that line.
+    pub(super) fn open(dir: &Path, after: Option<LogPlace>) -> Result<Log> {
+        let dir = dir.to_owned();
+        let Some(after) = after else { return Ok(Log { dir, file: None }) };
+        let mut found = None;
+        if let Some((begins, path)) = log_files(&dir)?.range(..=after.position).next_back()
+            && let Some(mut file) = LogFile::open(path, *begins)?
+        {
+            file.seek(after.position)?;
+            if file.next()?.is_some_and(|(place, _)| place == after) {
+                found = Some(file);
+            }
+        }
+        Ok(Log { dir, file: found })
+    }
+
+    /// Reads the next pieces. Fewer than `most` mean that the log has no more at present.
+    pub(super) fn read(&mut self, most: usize) -> Result<Vec<Piece>> {
+        let mut pieces = Vec::new();
+        loop {
+            // The next file is looked for first: if there is one, the present file is complete.
+            let next = self.next_file()?;
+            while let Some(piece) = self.file.as_mut().map_or(Ok(None), LogFile::next)? {
+                pieces.push(piece);
+                if pieces.len() == most {
+                    return Ok(pieces);
+                }
+            }
+            let Some((begins, path)) = next else { return Ok(pieces) };
+            // The shim may have deleted the file meanwhile.
+            if let Some(file) = LogFile::open(&path, begins)? {
+                self.file = Some(file);
+            }
+        }
+    }
+
+    /// Finds the file after the present one. If the present one is gone, because the shim has deleted it or the
+    /// container was started again, this is the first file.
+    fn next_file(&self) -> Result<Option<(u64, PathBuf)>> {
+        let files = log_files(&self.dir)?;
+        let current = self.file.as_ref().filter(|file| {
+            let there = files.get(&file.begins).and_then(|path| std::fs::metadata(path).ok());
+            there.is_some_and(|there| there.ino() == file.inode)
+        });
+        Ok(files.into_iter().find(|(begins, _)| current.is_none_or(|current| *begins > current.begins)))
+    }
+}
+
+/// One file of a log.
+struct LogFile {
+    reader: BufReader<File>,
+    inode: u64,
+    begins: u64,
+    /// Where in the whole log the next line begins.
+    position: u64,
+    /// The beginning of a line that the shim hasn't completed yet.
+    partial: Vec<u8>,
+}
+
+impl LogFile {
+    fn open(path: &Path, begins: u64) -> Result<Option<LogFile>> {
+        let file = match File::open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file.with_context(|| format!("read {}", path.display()))?,
+        };
+        let inode = file.metadata()?.ino();
+        let reader = BufReader::new(file);
+        Ok(Some(LogFile { reader, inode, begins, position: begins, partial: Vec::new() }))
+    }
+
+    fn seek(&mut self, position: u64) -> Result<()> {
+        self.reader.seek(SeekFrom::Start(position.saturating_sub(self.begins)))?;
+        self.position = position;
+        Ok(())
+    }
+
+    /// Reads the next complete line. Damaged lines are left out.
+    fn next(&mut self) -> Result<Option<Piece>> {
+        loop {
+            let read = self.reader.read_until(b'\n', &mut self.partial)?;
+            if read == 0 || self.partial.last() != Some(&b'\n') {
+                return Ok(None);
+            }
+            let position = self.position;
+            self.position += self.partial.len() as u64;
+            let record = serde_json::from_slice::<Record>(&self.partial);
+            self.partial.clear();
+            if let Ok(line) = record.map(LogLine::from) {
+                return Ok(Some((LogPlace { position, at_ms: line.at_ms }, line)));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use std::fs;
+
+    /// Adds lines to the file that begins at a place of the log. Returns where the next file would begin.
+    pub(crate) fn write(dir: &Path, begins: u64, numbers: std::ops::Range<u64>) -> u64 {
+        let path = dir.join(format!("{begins:020}.log"));
+        let mut text = fs::read_to_string(&path).unwrap_or_default();
+        for number in numbers {
+            text += &format!(r#"{{"t":"2026-01-31T12:00:{number:02}.000000Z","s":"stdout","m":"{number}"}}"#);
+            text += "\n";
+        }
+        fs::create_dir_all(dir).unwrap();
+        fs::write(path, &text).unwrap();
+        begins + text.len() as u64
+    }
+
+    fn read(log: &mut Log) -> Vec<(LogPlace, String)> {
+        let text = |line: LogLine| String::from_utf8_lossy(&line.text).trim().to_owned();
+        log.read(usize::MAX).unwrap().into_iter().map(|(place, line)| (place, text(line))).collect()
+    }
+
+    fn texts(log: &mut Log) -> String {
+        read(log).into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn whoever_has_read_a_line_goes_on_after_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let second = write(dir.path(), 0, 1..4);
+        write(dir.path(), second, 4..7);
+        let lines = read(&mut Log::open(dir.path(), None).unwrap());
+        assert_eq!(lines.len(), 6);
+        for (i, (place, _)) in lines.iter().enumerate() {
+            let rest = read(&mut Log::open(dir.path(), Some(*place)).unwrap());
+            assert_eq!(rest, lines[i + 1..]);
+        }
+    }
+
+    #[test]
+    fn a_log_without_the_line_is_another() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 0, 1..3);
+        let (second, _) = read(&mut Log::open(dir.path(), None).unwrap())[1];
+        for place in [
+            LogPlace { at_ms: second.at_ms + 1, ..second },
+            LogPlace { position: second.position + 1, ..second },
+            LogPlace { position: 1000, ..second },
+        ] {
+            assert_eq!(texts(&mut Log::open(dir.path(), Some(place)).unwrap()), "1 2", "{place:?}");
+        }
+    }
+
+    #[test]
+    fn a_log_is_followed_from_file_to_file_and_run_to_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let (logs, previous) = (dir.path().join("logs"), dir.path().join("previous"));
+        let mut log = Log::open(&logs, None).unwrap();
+        assert_eq!(texts(&mut log), "");
+        write(&logs, 0, 1..3);
+        assert_eq!(texts(&mut log), "1 2");
+        // Since the last look the present file was completed, and two more have come.
+        let second = write(&logs, 0, 3..4);
+        let third = write(&logs, second, 4..5);
+        write(&logs, third, 5..6);
+        assert_eq!(texts(&mut log), "3 4 5");
+        // The file that is being read is deleted.
+        let fourth = write(&logs, third, 6..7);
+        write(&logs, fourth, 7..8);
+        log_files(&logs).unwrap().values().take(3).for_each(|path| fs::remove_file(path).unwrap());
+        assert_eq!(texts(&mut log), "6 7");
+        write(&logs, fourth, 8..9);
+        fs::rename(&logs, &previous).unwrap();
+        write(&logs, 0, 1..2);
+        assert_eq!(texts(&mut log), "8 1");
+    }
+}

@@ -1,0 +1,92 @@
+//! Chooses the lines that `--since` and `--tail` ask for. A line of several pieces is chosen as a whole, or not at all. Pure.
+
+use super::files::Piece;
+use dray_proto::v1::Stream;
+use std::collections::VecDeque;
+
+/// The most lines that a user can have with `--tail`.
+const TAIL_LINES_MAX: u64 = 100_000;
+
+/// Sees all pieces of a log in their order. Lines are numbered as they begin.
+#[derive(Default)]
+pub(super) struct Selection {
+    since_ms: u64,
+    /// How many lines are wanted of the log's end. `None` once that end was reached.
+    tail_lines: Option<u64>,
+    /// The pieces that may belong to the tail, with the numbers of their lines.
+    tail: VecDeque<(u64, Piece)>,
+    /// The number of the next line.
+    next: u64,
+    /// Lines with lower numbers are left out.
+    first: u64,
+    /// For each stream, the line that has begun and not ended.
+    open: [Option<u64>; 2],
+}
+
+impl Selection {
+    pub(super) fn new(since_ms: u64, tail_lines: Option<u64>) -> Selection {
+        Selection {
+            since_ms,
+            tail_lines: tail_lines.map(|lines| lines.min(TAIL_LINES_MAX)),
+            ..Selection::default()
+        }
+    }
+
+    /// Returns the piece if it is to be sent now.
+    pub(super) fn pass(&mut self, piece: Piece) -> Option<Piece> {
+        let number = self.number(&piece);
+        let Some(most) = self.tail_lines else { return (number >= self.first).then_some(piece) };
+        self.first = self.first.max(self.next.saturating_sub(most));
+        self.tail.push_back((number, piece));
+        while self.tail.front().is_some_and(|(number, _)| *number < self.first) {
+            self.tail.pop_front();
+        }
+        None
+    }
+
+    /// Returns the last lines, when the end of the log is reached. All lines that begin later pass.
+    pub(super) fn take_tail(&mut self) -> Vec<Piece> {
+        (self.since_ms, self.tail_lines) = (0, None);
+        let tail = std::mem::take(&mut self.tail).into_iter();
+        tail.filter(|(number, _)| *number >= self.first).map(|(_, piece)| piece).collect()
+    }
+
+    fn number(&mut self, (_, line): &Piece) -> u64 {
+        let open = &mut self.open[usize::from(line.stream() == Stream::Stderr)];
+        let number = open.unwrap_or(self.next);
+        *open = (!line.text.ends_with(b"\n")).then_some(number);
+        self.next = self.next.max(number + 1);
+        if line.at_ms < self.since_ms {
+            self.first = self.first.max(number + 1);
+        }
+        number
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_proto::v1::{LogLine, LogPlace};
+
+    #[test]
+    fn a_line_is_chosen_as_a_whole() {
+        let piece = |(text, at_ms): (&'static str, u64)| {
+            let stream = if text == "E\n" { Stream::Stderr } else { Stream::Stdout };
+            (LogPlace::default(), LogLine { at_ms, stream: stream.into(), text: text.into() })
+        };
+        for (since_ms, tail, expected) in [
+            (0, Some(1), "cd"),
+            (0, Some(2), "E\ncd"),
+            (0, Some(3), "aE\nb\ncd"),
+            (1, None, "E\ncd"),
+            (4, None, ""),
+        ] {
+            let mut selection = Selection::new(since_ms, tail);
+            let pieces = ["a", "E\n", "b\n", "c", "d"].into_iter().zip(0..).map(piece);
+            let mut sent: Vec<_> = pieces.filter_map(|piece| selection.pass(piece)).collect();
+            sent.extend(selection.take_tail());
+            let text: String = sent.iter().map(|(_, line)| String::from_utf8_lossy(&line.text)).collect();
+            assert_eq!(text, expected, "{since_ms} {tail:?}");
+        }
+    }
+}
