@@ -69,6 +69,8 @@ check_limits() {
     [[ $hard == unlimited || $hard -ge 20000 ]] || note "open files are limited to $hard: a busy node needs 20000 or more"
     setpriv --dump 2>/dev/null | grep -q '^Capability bounding set:.*sys_resource' ||
         note "no CAP_SYS_RESOURCE: limits of containers stay within this machine's own; they need a user namespace to be dumped"
+    ! grep -qs '^[^#]' /etc/subuid /etc/subgid ||
+        note "users in /etc/subuid or /etc/subgid may have ids of containers: remove their lines, or set first_id (docs/install.md)"
     [[ $(stat -f -c %T /run) == tmpfs ]] ||
         note "/run is not a tmpfs: CRIU cannot cache its kernel probing; 'clusterctl local' gives each node a tmpfs of its own"
 }

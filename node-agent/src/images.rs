@@ -14,7 +14,7 @@ use crate::expected::Expected;
 use crate::handle::{NodeHandle, publish};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, bail};
-use container_image::{Collected, Digest, Reference, UnpackLimits};
+use container_image::{Collected, Digest, Reference};
 use dray_model::assignment::{ImageAssignment, ImageReport};
 use dray_model::image::pinned;
 use dray_proto::v1::ImageProgress;
@@ -182,7 +182,7 @@ pub(crate) async fn layers(
         .machine
         .blocking(move |machine| {
             let image = machine.images.image(&digest)?;
-            machine.images.stack(&image, &UnpackLimits::default()).with_context(|| format!("unpack {name}"))
+            machine.images.stack(&image, &machine.bounds.image).with_context(|| format!("unpack {name}"))
         })
         .await
 }

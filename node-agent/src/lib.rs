@@ -134,6 +134,7 @@ async fn serve(config: Config) -> Result<()> {
     let turns = Turns::default();
     let examiner = Examiner::new(&machine, &node, &turns);
     let updating = life.secrets.clone().keep(node.clone());
+    let bounding = life::keep_bounded(life.clone());
     let parts = Parts { source: source.clone(), life, target: target.clone(), turns: turns.clone() };
     let task = Node::restore(parts, ends, &contact).await?;
     checkpoint::find(&checkpoints).await?;
@@ -174,6 +175,7 @@ async fn serve(config: Config) -> Result<()> {
         () = leader::extend_leases(follower) => Ok(()),
         () = images::keep(images) => Ok(()),
         () = examining => Ok(()),
+        () = bounding => Ok(()),
         () = updating => Ok(()),
         () = checkpoint::keep(checkpoints) => Ok(()),
         () = volumes.keep() => Ok(()),

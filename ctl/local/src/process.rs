@@ -85,13 +85,13 @@ impl Process {
     }
 
     /// Reads the record of a process; `None` if there is no valid one. A record that was copied from another directory isn't
-    /// valid, because its process belongs to the cluster there.
+    /// valid, because its process belongs to the cluster there. A record that was moved with its directory is valid.
     pub(crate) fn load(file: &Path) -> Option<Self> {
         let text = fs::read(file).ok()?;
         // Earlier versions wrote the process alone.
         let alone = || serde_json::from_slice(&text).map(|process| Record { process, file: file.to_owned() });
         let record: Record = serde_json::from_slice(&text).or_else(|_| alone()).ok()?;
-        (record.file == file).then_some(record.process)
+        (record.file == file || !record.file.exists()).then_some(record.process)
     }
 
     /// Writes the record of the process.

@@ -260,11 +260,15 @@ async fn a_copied_directory_has_nothing_of_the_first() {
 async fn a_directory_that_was_moved_takes_its_cluster_along() {
     let mut cluster = Cluster::up().await;
     let process = cluster.process(Member::scheduler(1));
+    // These are in none of the cluster's namespaces, so only their records lead to them.
+    let outside = super::outside::OUTSIDE_DIRS
+        .map(|dir| Process::load(&cluster.layout().dir.join(dir).join("process.json")));
     let moved = cluster.dir.path().join("moved");
     fs::rename(&cluster.layout().dir, &moved).unwrap();
     let refused = Record::open(&moved).unwrap_err();
     assert!(refused.to_string().contains("was moved"), "{refused}");
     take_down(&moved, Leave::Data, &mut |_| ()).unwrap();
+    assert!(outside.iter().all(|process| !process.unwrap().is_alive()));
     assert!(!process.is_alive());
     assert_eq!(cluster.traces(), [""; 0]);
 

@@ -21,6 +21,7 @@ pub mod backoff;
 pub mod compression;
 pub mod connections;
 pub mod converge;
+pub mod disk;
 pub mod fence;
 pub mod health;
 pub mod observed;

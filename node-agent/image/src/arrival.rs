@@ -106,6 +106,7 @@ impl Arrival {
             if size > blob.size {
                 break;
             }
+            self.store.reserve.check()?;
             file.write_all(chunk.as_ref())?;
         }
         let actual = hasher.finish();
@@ -119,18 +120,25 @@ impl Arrival {
     }
 
     /// Verifies and stores a layer's blob, and unpacks the layer while it arrives.
-    pub fn add_layer<C>(&self, layer: &Layer, chunks: impl Iterator<Item = C>) -> Result<(), ArrivalError>
+    pub fn add_layer<C>(
+        &self,
+        layer: &Layer,
+        limits: &UnpackLimits,
+        chunks: impl Iterator<Item = C>,
+    ) -> Result<(), ArrivalError>
     where
         C: AsRef<[u8]> + Clone + Default + Send,
     {
         let (copies, rest) = mpsc::sync_channel(WAITING_CHUNKS);
         let reader = Chunks { current: Cursor::default(), rest };
         std::thread::scope(|scope| {
-            let unpacking =
-                scope.spawn(|| self.store.ensure_layer_from(layer, &UnpackLimits::default(), || Ok(reader)));
+            let unpacking = scope.spawn(|| self.store.ensure_layer_from(layer, limits, || Ok(reader)));
             // If unpacking ends early, the blob is still read to its end: a wrong digest is the better explanation.
             self.add_blob(&layer.blob, chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))))?;
-            unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            let unpacked = unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            if let Some(bytes) = unpacked {
+                self.store.note_verified(layer, bytes);
+            }
             Ok(())
         })
     }

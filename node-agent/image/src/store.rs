@@ -23,11 +23,13 @@ use serde::{Deserialize, Serialize};
 use crate::digest::Digest;
 use crate::durable::{self, Lock, Sharing};
 use crate::reference::Reference;
+use crate::reserve::Reserve;
 
 /// An image store in a directory.
 #[derive(Clone, Debug)]
 pub struct ImageStore {
     root: PathBuf,
+    pub(crate) reserve: Reserve,
 }
 
 /// Why the store could not be read or its names not be changed.
@@ -64,7 +66,8 @@ struct References {
 impl ImageStore {
     /// Opens the store, creating its directories where they are missing, and clears what a crash left behind.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
-        let store = Self { root: root.into() };
+        let root: PathBuf = root.into();
+        let store = Self { reserve: Reserve { dir: root.clone(), bytes: 0 }, root };
         for dir in [store.blobs_dir(), store.layers_dir(), store.tmp_dir()] {
             // Private, because layers hold set-user-id programs that are nobody's on this host.
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
@@ -76,6 +79,13 @@ impl ImageStore {
             store.clear_tmp()?;
         }
         Ok(store)
+    }
+
+    /// Has the store refuse whatever would leave less than so many bytes free on its disk.
+    #[must_use]
+    pub fn with_reserve(mut self, bytes: u64) -> Self {
+        self.reserve.bytes = bytes;
+        self
     }
 
     /// The store's directory.

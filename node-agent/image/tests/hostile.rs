@@ -237,3 +237,44 @@ fn a_document_cannot_name_files_outside_of_the_directory() {
     let result = test.store.import_directory(source.path(), &ImportOptions::default());
     assert!(matches!(result, Err(ImportError::Entry { .. })), "{result:?}");
 }
+
+#[test]
+fn an_image_gets_no_layer_of_another_by_naming_it() {
+    let (test, private) = (TestStore::new(), Tar::new().file("key", b"private").finish());
+    let unpacked = test.unpack(&test.import(&Parts::plain("owner:1", vec![private.clone()]).oci_archive()));
+    let mut thief = Parts::plain("thief:1", vec![Tar::new().finish()]);
+    thief.config["rootfs"]["diff_ids"] = serde_json::json!([Digest::of(&private)]);
+    let refused = test.store.unpack(&test.import(&thief.oci_archive()), &UnpackLimits::default());
+    assert!(
+        matches!(refused, Err(UnpackError::Layer { cause: LayerError::DiffId { .. }, .. })),
+        "{refused:?}"
+    );
+    let honest = Parts::stored("honest:1", vec![private], |layer| gzip(&layer));
+    assert_eq!(test.unpack(&test.import(&honest.oci_archive())), unpacked);
+}
+
+#[test]
+fn the_limit_is_for_all_layers_together() {
+    let test = TestStore::new();
+    let layers = ["a", "b"].map(|name| Tar::new().file(name, &vec![0; 600 << 10]).finish());
+    let image = test.import(&Parts::stored("two:1", layers.into(), |layer| gzip(&layer)).oci_archive());
+    let limits = UnpackLimits { max_bytes: 1 << 20, ..UnpackLimits::default() };
+    for attempt in ["first", "with the layers that the first has left"] {
+        assert!(matches!(test.store.unpack(&image, &limits), Err(UnpackError::TooLarge { .. })), "{attempt}");
+    }
+}
+
+#[test]
+fn nothing_is_written_to_the_reserve() {
+    let (test, archive) = (TestStore::new(), small_parts().oci_archive());
+    let (image, full) = (test.import(&archive), test.store.clone().with_reserve(u64::MAX));
+    let arrived = full.arrival().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
+    for result in [
+        format!("{:?}", full.import(&archive[..], &ImportOptions::default())),
+        format!("{:?}", full.unpack(&image, &UnpackLimits::default())),
+        format!("{arrived:?}"),
+    ] {
+        assert!(result.contains("no room beyond its reserve"), "{result}");
+    }
+    assert!(test.is_tidy());
+}

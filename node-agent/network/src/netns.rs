@@ -48,11 +48,6 @@ impl NetNs {
         Self::open(Path::new("/proc/thread-self/ns/net"))
     }
 
-    /// The namespace of process `pid`.
-    pub fn of_pid(pid: u32) -> Result<Self, NetNsError> {
-        Self::open(&PathBuf::from(format!("/proc/{pid}/ns/net")))
-    }
-
     /// The namespace a file stands for, such as a pin below `/run/netns`.
     pub fn open(path: &Path) -> Result<Self, NetNsError> {
         let file = File::open(path).map_err(|cause| NetNsError::Open { path: path.to_owned(), cause })?;

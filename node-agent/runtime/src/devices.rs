@@ -13,7 +13,7 @@ use rustix::process::{Gid, Uid};
 use thiserror::Error;
 
 /// The devices that every container has: name, major, minor (runtime specification, "Default Devices").
-const NODES: [(&str, u32, u32); 6] =
+pub(crate) const NODES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
 
 /// Links (runtime specification, "Dev symbolic links").

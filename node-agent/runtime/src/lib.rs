@@ -49,6 +49,7 @@ pub use client::{
 pub use copy::CopyRequest;
 pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio, TerminalSize};
 pub use files::{replace_file, replace_file_durably};
+pub use mounts::is_reserved;
 pub use oci_spec::runtime::{Mount, Process as ProcessSpec};
 pub use process::{UserError, command_candidates, missing_file_capabilities, user_ids};
 pub use program::ProgramError;

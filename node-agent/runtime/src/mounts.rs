@@ -79,6 +79,13 @@ pub(crate) enum MountPlanError {
     Source(PathBuf),
 }
 
+/// Whether a workload may mount nothing at this path. Programs trust what they find there, and so does the runtime when it masks files.
+#[must_use]
+pub fn is_reserved(path: &Path) -> bool {
+    let is_of_runtime = ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir));
+    path == Path::new("/") || is_of_runtime && !path.starts_with("/dev/shm")
+}
+
 /// Reads all mounts, in the order given.
 pub(crate) fn plan_mounts(mounts: &[Mount]) -> Result<Vec<MountPlan>, MountPlanError> {
     mounts.iter().map(plan_mount).collect()

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::bundle::Bundle;
-use crate::cgroup::{Cgroup, Hierarchy};
+use crate::cgroup::{Cgroup, Controller, Hierarchy};
 use crate::devices::{DeviceError, fill_dev};
 use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::namespaces::{IdmapNamespace, NamespaceError};
@@ -296,8 +296,10 @@ fn cgroup_mounts(
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
+    // Earlier versions don't mount the hierarchy of devices, and a container must have the same mounts on every node.
+    let shown = cgroup.hierarchies.iter().filter(|h| h.controllers != [Controller::Devices]);
     let named: Vec<(&Hierarchy, &OsStr)> =
-        cgroup.hierarchies.iter().filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();
+        shown.filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();
     let data = [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
     let directory = tmpfs(&plan.destination, &data, INERT, owner)?;
     for (_, name) in &named {

@@ -10,7 +10,7 @@ use oci_spec::runtime::{
 use thiserror::Error;
 
 use crate::cgroup::Limits;
-use crate::mounts::NO_SYMLINKS;
+use crate::mounts::{NO_SYMLINKS, is_reserved};
 use crate::security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
 
 /// How many files a process may have open, if the workload doesn't say. A node whose own hard limit is lower gives
@@ -122,14 +122,20 @@ pub enum SpecError {
     /// An environment variable has no name.
     #[error("environment variable {0:?} has no `NAME=` in front")]
     Environment(String),
+    /// A mount would cover what the runtime provides.
+    #[error("a mount leads to {0}, where nothing may be mounted")]
+    Reserved(PathBuf),
 }
 
 /// Builds the specification for an image and what a workload changes of it. The image's user isn't part of the
 /// specification, but of [`crate::Bundle::user`].
 ///
 /// # Errors
-/// When `overrides` name a capability that doesn't exist, or a variable without a name.
+/// When `overrides` name a capability that doesn't exist, a variable without a name, or a reserved mount point.
 pub fn build_spec(image: &ImageConfiguration, overrides: &Overrides) -> Result<Spec, SpecError> {
+    if let Some(path) = overrides.mounts.iter().map(Mount::destination).find(|path| is_reserved(path)) {
+        return Err(SpecError::Reserved(path.clone()));
+    }
     let mut spec = Spec::default();
     spec.set_process(Some(process(image, overrides)?));
     spec.set_hostname(overrides.hostname.clone());
@@ -222,17 +228,20 @@ fn resources(limits: &Limits) -> LinuxResources {
 }
 
 fn rlimits(own: &[PosixRlimit]) -> Vec<PosixRlimit> {
-    let mut limits = own.to_vec();
-    if !limits.iter().any(|limit| limit.typ() == PosixRlimitType::RlimitNofile) {
-        limits.push(open_files(OPEN_FILES));
-    }
-    limits
+    // A program that wants a core dump may raise its limit.
+    let defaults = [open_files(OPEN_FILES), rlimit(PosixRlimitType::RlimitCore, 0, libc::RLIM_INFINITY)];
+    let missing = defaults.into_iter().filter(|default| own.iter().all(|limit| limit.typ() != default.typ()));
+    own.iter().copied().chain(missing).collect()
 }
 
 /// The limit of open files, soft and hard.
 #[must_use]
 pub fn open_files(count: u64) -> PosixRlimit {
-    let limit = PosixRlimitBuilder::default().typ(PosixRlimitType::RlimitNofile).soft(count).hard(count);
+    rlimit(PosixRlimitType::RlimitNofile, count, count)
+}
+
+fn rlimit(kind: PosixRlimitType, soft: u64, hard: u64) -> PosixRlimit {
+    let limit = PosixRlimitBuilder::default().typ(kind).soft(soft).hard(hard);
     limit.build().unwrap_or_else(|error| unreachable!("every field is set: {error}"))
 }
 

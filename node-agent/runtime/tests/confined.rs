@@ -5,7 +5,7 @@ mod node;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use container_runtime::{CreateError, Overrides, Refusal, RequestError};
+use container_runtime::{CreateError, Overrides, Refusal, RequestError, build_spec, scratch_tmpfs};
 use node::{BASE, Node, sh};
 
 #[test]
@@ -223,4 +223,59 @@ fn its_files_on_the_node_belong_to_nobody_else() {
     let owner = |path: String| std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("there"));
     assert_eq!(owner(format!("/proc/{init}/root/file")), BASE, "as the node sees the container");
     assert_eq!(owner(format!("/proc/{init}")), BASE, "the process itself");
+}
+
+#[test]
+fn no_mount_covers_the_kernels_files() {
+    let node = Node::new();
+    let at = |path: &str| Overrides { mounts: vec![scratch_tmpfs(path.as_ref(), None)], ..sh("true") };
+    for (number, target) in ["/proc/sys", "/sys/kernel", "/dev", "/"].into_iter().enumerate() {
+        assert!(build_spec(&Default::default(), &at(target)).is_err(), "{target}");
+        symlink(target, node.image().join(number.to_string())).expect("link");
+        let created = node.runtime.create(&node.bundle(&format!("m{number}@1"), &at(&format!("/{number}"))));
+        assert!(format!("{created:?}").contains("nothing can safely be mounted"), "{target}: {created:?}");
+    }
+}
+
+#[test]
+fn a_device_that_has_got_in_can_not_be_opened() {
+    let node = Node::new();
+    let mut bundle =
+        node.script("stray@1", "exec 2>&1; for d in zero ptmx char block; do true </dev/$d; done");
+    // No driver has these numbers, so the error is another one if the cgroup lets the call pass.
+    let devices = serde_json::json!([
+        {"path": "/dev/char", "type": "c", "major": 1, "minor": 200},
+        {"path": "/dev/block", "type": "b", "major": 136, "minor": 200},
+    ]);
+    bundle
+        .spec
+        .linux_mut()
+        .as_mut()
+        .expect("linux")
+        .set_devices(serde_json::from_value(devices).expect("devices"));
+    let refused =
+        ["char", "block"].map(|name| format!("sh: can't open /dev/{name}: Operation not permitted"));
+    assert_eq!(node.run(&bundle).1, refused);
+    node.cgroups.cgroup().confine_devices().expect("the next agent does it again");
+}
+
+#[test]
+fn the_agents_core_size_is_not_inherited() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Core).maximum;
+    setrlimit(Resource::Core, Rlimit { current: maximum, maximum }).expect("raise the limit");
+    let node = Node::new();
+    assert_eq!(node.run(&node.script("core@1", "ulimit -c")).1, ["0"]);
+}
+
+#[test]
+fn containers_without_limits_have_those_of_the_node() {
+    let node = Node::new();
+    node.cgroups.cgroup().limit_together(32 << 20, 8).expect("limit");
+    let (_, log) = node.run(&node.script("forks@1", "for n in 1 2 3 4 5 6 7 8 9; do sleep 99 & done"));
+    assert!(log.concat().contains("can't fork"), "{log:?}");
+    // With swap, memory beyond the limit goes there.
+    let has_swap = std::fs::read_to_string("/proc/swaps").is_ok_and(|list| list.lines().count() > 1);
+    let (exit, _) = node.run(&node.script("grows@1", "dd if=/dev/zero of=/dev/null bs=64M count=1"));
+    assert!(exit.oom || has_swap, "{exit:?}");
 }

@@ -32,7 +32,7 @@ use tokio::sync::{Mutex, watch};
 /// The checkpoints on this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Checkpoints {
-    machine: Machine,
+    pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
     pub(crate) store: Arc<Store>,
     /// The files in the store, with their digests.

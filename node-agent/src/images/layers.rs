@@ -5,9 +5,7 @@ use super::registry::advise;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
-use container_image::{
-    Arrival, ArrivalError, Blob, Digest, Documents, Image, Layer, Reference, UnpackLimits,
-};
+use container_image::{Arrival, ArrivalError, Blob, Digest, Documents, Image, Layer, Reference};
 use container_registry::Repository;
 use dray_proto::connect::Whom;
 use dray_proto::v1::DigestRequest;
@@ -83,7 +81,7 @@ impl Fetch<'_> {
         let finish = move |machine: &Machine| {
             arrival.add_documents(&documents)?;
             if unpack {
-                machine.images.unpack(&image, &UnpackLimits::default())?;
+                machine.images.unpack(&image, &machine.bounds.image)?;
             }
             Ok(arrival.finish(&reference, &image)?)
         };
@@ -91,15 +89,19 @@ impl Fetch<'_> {
     }
 
     fn check_room(&self, blob_bytes: u64) -> Result<()> {
+        let most = self.machine.bounds.image.max_bytes;
+        ensure!(blob_bytes <= most, "the image has more than the limit of {most} bytes (`limits.image`)");
         let root = self.machine.images.root();
         let disk =
             rustix::fs::statvfs(root).with_context(|| format!("look at the disk of {}", root.display()))?;
         // No document says how large a layer is when it is unpacked. It is hardly smaller than its blob.
-        let (needed, free) =
-            (blob_bytes.saturating_mul(1 + u64::from(self.unpack)), disk.f_bavail * disk.f_frsize);
+        let (needed, free) = (
+            blob_bytes.saturating_mul(1 + u64::from(self.unpack)),
+            (disk.f_bavail * disk.f_frsize).saturating_sub(self.machine.bounds.reserve.bytes),
+        );
         ensure!(
             needed <= free,
-            "the image needs at least {} MiB, and the disk of {} has {} MiB free: {MAKE_ROOM}",
+            "the image needs at least {} MiB, and the disk of {} has {} MiB free beyond its reserve: {MAKE_ROOM}",
             needed.div_ceil(1 << 20),
             root.display(),
             free >> 20
@@ -142,9 +144,14 @@ impl Fetch<'_> {
         self.progress.count(&layer.blob.digest, 0);
         let (to_disk, mut arrived) = mpsc::channel(WAITING_CHUNKS);
         let (arrival, wanted, unpack) = (arrival.clone(), layer.clone(), self.unpack);
+        let limits = self.machine.bounds.image;
         let storing = tokio::task::spawn_blocking(move || {
             let chunks = std::iter::from_fn(move || arrived.blocking_recv());
-            if unpack { arrival.add_layer(&wanted, chunks) } else { arrival.add_blob(&wanted.blob, chunks) }
+            if unpack {
+                arrival.add_layer(&wanted, &limits, chunks)
+            } else {
+                arrival.add_blob(&wanted.blob, chunks)
+            }
         });
         let passed = self.pass(&layer.blob.digest, chunks, to_disk).await;
         let stored = storing.await.map_err(|panic| Miss::Final(panic.into()))?;

@@ -21,11 +21,11 @@ use std::path::{Path, PathBuf};
 /// The file in a companion's directory that says that the task runs on without the companion.
 const FINISHED_FILE: &str = "finished.json";
 
-/// The file in the main container's directory that says which companion has ended the task.
+/// The file in the main container's directory that says which container has ended the task.
 const CAUSE_FILE: &str = "cause.json";
 
 /// One container of an instance.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Member {
     pub(crate) instance: InstanceId,
     /// Zero for the main container. The companions follow in the order of the template.
@@ -140,14 +140,24 @@ pub(crate) fn forget_members(machine: &Machine, id: &InstanceId) -> Result<()> {
     remove_file(&list_file(machine, id))
 }
 
-/// The end of a companion that has ended the task, if one has.
+/// The end of a companion that has ended the task, or of a container that the agent has killed.
 pub(crate) fn cause(machine: &Machine, id: &InstanceId) -> Option<Cause> {
-    read(&file(machine, id, CAUSE_FILE)).ok()?
+    cause_files(machine, id).iter().find_map(|file| read(file).ok()?)
 }
 
-/// Notes which companion ends the task. The first one counts.
+/// Notes which container ends the task. The first one counts.
 pub(crate) fn note_cause(machine: &Machine, id: &InstanceId, first: &Cause) -> Result<()> {
-    if cause(machine, id).is_some() { Ok(()) } else { write(&file(machine, id, CAUSE_FILE), first) }
+    let [durable, spare] = cause_files(machine, id);
+    if cause(machine, id).is_some() {
+        Ok(())
+    } else {
+        write(&durable, first).or_else(|_| write(&spare, first))
+    }
+}
+
+/// The second file is used if the disk is full.
+fn cause_files(machine: &Machine, id: &InstanceId) -> [PathBuf; 2] {
+    [file(machine, id, CAUSE_FILE), machine.runtime.instance_run_dir(&runtime_id(id)).join(CAUSE_FILE)]
 }
 
 fn list_dir(machine: &Machine) -> PathBuf {

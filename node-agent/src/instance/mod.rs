@@ -4,14 +4,17 @@
 //! runs, and what moves, is the business of `life`, `send` and `receive`.
 
 mod dump;
+mod generation;
 mod logs;
 mod members;
 mod registry;
 mod shim;
 mod trees;
 mod volumes;
+mod written;
 
 pub(crate) use dump::{criu_logs, dump_dir, dump_room, forget_dump, fresh_dir};
+pub(crate) use generation::{first_generation, next_generation};
 pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
 pub(crate) use members::{
     ContainerName, Member, active, cause, forget_members, is_companion, members, note_cause, note_members,
@@ -25,3 +28,4 @@ pub(crate) use volumes::{
     Contents, Home, close_volumes, copy_dir, discard, grow_in_use, home as volume_home, open_volumes,
     remove_file, sweep_imports, thaw_all, volumes,
 };
+pub(crate) use written::written_bytes;

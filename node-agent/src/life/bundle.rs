@@ -4,7 +4,7 @@
 
 use super::Life;
 use super::sandbox::{behind_links, confine, id_map};
-use crate::instance::{Contents, Member, fill_volumes, open_volumes, runtime_id};
+use crate::instance::{Contents, Member, fill_volumes, first_generation, open_volumes, runtime_id};
 use crate::machine::{Config, Machine};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_image::{Files, ImageConfig};
@@ -52,7 +52,8 @@ pub(super) async fn bundle(
         let spec = build_spec(&Default::default(), &confine(own, &container, files))?;
         let idmap = Some(id_map(base, user.as_deref(), files)?);
         let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);
-        let files = behind_links(seeds, files);
+        let mut files = behind_links(seeds, files);
+        files.push(first_generation()?);
         Ok(Bundle {
             spec,
             user,

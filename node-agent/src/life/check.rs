@@ -3,12 +3,12 @@
 //! Nothing is run or mounted. Only what is certain to fail is refused: a command in a volume may be there or not.
 
 use super::bundle::overrides;
-use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, used_ids};
+use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, real_mount_point, used_ids};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_image::{Files, ImageConfig, UnpackLimits};
+use container_image::{Files, ImageConfig};
 use container_runtime::{
-    IdMap, ProcessSpec, build_spec, command_candidates, missing_file_capabilities, user_ids,
+    IdMap, ProcessSpec, build_spec, command_candidates, is_reserved, missing_file_capabilities, user_ids,
 };
 use dray_model::spec::Container;
 use dray_proto::v1::{CheckContainerResponse, FieldViolation};
@@ -28,7 +28,7 @@ pub(crate) fn check(
     digest: &str,
 ) -> Result<CheckContainerResponse> {
     let image = machine.images.image(&digest.parse()?)?;
-    let layers = machine.images.stack(&image, &UnpackLimits::default())?;
+    let layers = machine.images.stack(&image, &machine.bounds.image)?;
     let mut found = check_files(container, &image.config, Files::new(&layers))?;
     let limits = container.limits.open_files.zip(getrlimit(Resource::Nofile).maximum);
     found.warnings.extend(limits.filter(|(wanted, most)| wanted > most).map(|(wanted, most)| {
@@ -43,7 +43,9 @@ fn check_files(
     image: &ImageConfig,
     files: Files<'_>,
 ) -> Result<CheckContainerResponse> {
-    let own = confine(overrides(container, image, &"any-0@1".parse()?), container, files);
+    let mut own = confine(overrides(container, image, &"any-0@1".parse()?), container, files);
+    // Mounts are checked below, each with its field.
+    own.mounts.clear();
     let process = build_spec(&Default::default(), &own)?.process().clone().context("there is no process")?;
     let root = Root::new(container, files);
     let user = container.user.as_ref().unwrap_or(&image.user);
@@ -55,8 +57,11 @@ fn check_files(
         ("user".to_owned(), root.user_problem(user, ids)?),
         ("workingDir".to_owned(), root.real(process.cwd()).and_then(|dir| file_in_the_way(files, &dir))),
     ];
-    problems
-        .extend(mounted_directories(container).map(|(field, dir)| (field, root.mount_problem(dir.as_ref()))));
+    let mounted: Vec<PathBuf> = mounted_directories(container).map(|(_, dir)| dir.into()).collect();
+    problems.extend(
+        mounted_directories(container)
+            .map(|(field, dir)| (field, root.mount_problem(dir.as_ref(), &mounted))),
+    );
     let violations =
         problems.into_iter().filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
     let lacking = used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
@@ -174,7 +179,14 @@ impl<'a> Root<'a> {
         })
     }
 
-    fn mount_problem(&self, dir: &Path) -> Option<String> {
+    fn mount_problem(&self, dir: &Path, all: &[PathBuf]) -> Option<String> {
+        let real = real_mount_point(self.files, dir, all);
+        if is_reserved(&real) {
+            return Some(format!(
+                "a link in the image leads to {}, where nothing may be mounted",
+                real.display()
+            ));
+        }
         self.real(dir.parent()?)?;
         file_in_the_way(self.files, dir)
     }
@@ -221,6 +233,7 @@ mod tests {
             fs::write(&path, content).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
         }
+        symlink("/proc/sys", dir.path().join("trap")).unwrap();
         symlink("usr/bin", dir.path().join("bin")).unwrap();
         symlink("/lib/systemd/systemd", dir.path().join("bin/init")).unwrap();
         let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
@@ -250,6 +263,10 @@ mod tests {
                 "command: /usr/bin/ping has file capabilities that the container lacks: add NET_RAW",
             ),
             (json!({"command": ["ping"], "security": {"addCapabilities": ["NET_RAW"]}}), ""),
+            (
+                json!({"command": ["sh"], "tmpfs": [{"mountPath": "/trap/net"}]}),
+                "tmpfs[0].mountPath: a link in the image leads to /proc/sys/net",
+            ),
             (json!({"command": ["tool"], "volumes": volume("/usr/local")}), ""),
             (json!({"command": ["sh"], "user": "web"}), "user: user not found"),
             (json!({"command": ["sh"], "user": "app:web"}), "user: group not found"),

@@ -21,7 +21,6 @@ use agent_core::several::{Cause, ends_task};
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::Shares;
 use container_image::Files;
-use container_network::NetNs;
 use container_runtime::{Adopted, Container, Event as ShimEvent, Phase, Process, ProcessId, Role, State};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
@@ -33,7 +32,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{broadcast, oneshot};
 
 /// How long a killed container may take to end.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes the bundles of several containers share what they are to share.
 pub(super) fn join(plans: &mut [Plan], template: &Template) -> Result<()> {
@@ -98,7 +97,8 @@ async fn wait_for(life: &Life, member: Member, container: &Container, own: &Task
             return member.note_finished(machine, &exit);
         }
         anyhow::ensure!(!exit.success(), "has ended before it was ready");
-        let cause = Cause { container: member.name, exit, reason };
+        let cause =
+            cause(machine, &member.instance).unwrap_or(Cause { container: member.name, exit, reason });
         note_cause(machine, &member.instance, &cause)?;
         live(machine, &member.instance)?.0.kill_all()?;
         Err(anyhow!(cause))
@@ -226,7 +226,8 @@ impl Run {
             return Ok(());
         }
         // If processes are shared, an init that ends kills the companions before its own end is known. It has no namespaces by then.
-        let main_lives = main.init.is_some_and(|init| NetNs::of_pid(init.pid.cast_unsigned()).is_ok());
+        let main_lives =
+            main.init.and_then(|init| Process::open(init).ok()?).is_some_and(|init| init.network().is_ok());
         let cause = Cause { container: member.name.clone(), exit, reason };
         let noted = if main_lives { note_cause(machine, &self.id, &cause) } else { Ok(()) };
         self.stop(&[Member::main(&self.id)]).and(noted)

@@ -1,6 +1,7 @@
 //! The life of containers: makes, starts, watches, stops and removes them.
 
 mod adjust;
+mod bounded;
 mod bundle;
 mod check;
 mod companions;
@@ -15,10 +16,11 @@ mod stop;
 mod watch;
 
 pub(crate) use adjust::adjust;
+pub(crate) use bounded::keep_bounded;
 pub(crate) use check::check;
 pub(crate) use companions::{kill_companions, statuses, watch_companion, watch_companions};
 pub(crate) use lease::{lease, renew};
-pub(crate) use network::{Packets, connect, give_back, let_ping};
+pub(crate) use network::{Packets, connect, give_back, init_of, let_ping};
 pub(crate) use pause::{pause, recall_pause, unpause};
 pub(crate) use remove::remove;
 pub(crate) use start::{prepare, start};

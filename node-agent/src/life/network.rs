@@ -3,6 +3,7 @@
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_network::{Incoming, NetNs, Outgoing, VethSpec};
+use container_runtime::{Container, Process};
 use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
 
@@ -23,16 +24,23 @@ pub(crate) async fn give_back(machine: &Machine, hold: Incoming) -> Result<()> {
     Ok(())
 }
 
+/// The first process of a container.
+pub(crate) async fn init_of(machine: &Machine, container: &Container) -> Result<Process> {
+    let container = container.clone();
+    machine.blocking(move |_| container.init()?.context("the container's init is gone")).await
+}
+
 /// Connects the network namespace of a process, and gives it the task's address. A shield lets no packet through yet.
-pub(crate) async fn connect(machine: &Machine, id: &InstanceId, ip: Ipv4Addr, pid: i32) -> Result<()> {
-    let namespace = NetNs::of_pid(u32::try_from(pid)?).context("open its network namespace")?;
+pub(crate) async fn connect(machine: &Machine, id: &InstanceId, ip: Ipv4Addr, init: &Process) -> Result<()> {
+    let namespace = NetNs::from(init.network().context("open its network namespace")?);
     let spec = VethSpec { instance: &id.to_string(), address: ip };
     machine.network()?.ensure_veth(&spec, &namespace).await.context("make its network")
 }
 
 /// Lets every user of a container send pings. Without that a container does as well as it can.
-pub(crate) async fn let_ping(machine: &Machine, pid: i32) {
-    if let Err(error) = machine.blocking(move |_| Ok(container_network::let_ping(pid)?)).await {
+pub(crate) async fn let_ping(machine: &Machine, init: Process) {
+    let pid = init.pid();
+    if let Err(error) = machine.blocking(move |_| Ok(container_network::let_ping(init)?)).await {
         tracing::debug!(pid, "let a container send pings: {error:#}");
     }
 }

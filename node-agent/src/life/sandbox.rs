@@ -35,7 +35,7 @@ pub(super) fn confine(mut own: Overrides, container: &Container, files: Files<'_
 }
 
 /// Follows the image's links, except those that other mounts hide.
-fn real_mount_point(files: Files<'_>, path: &Path, all: &[PathBuf]) -> PathBuf {
+pub(super) fn real_mount_point(files: Files<'_>, path: &Path, all: &[PathBuf]) -> PathBuf {
     let above = all.iter().filter(|other| path.starts_with(other) && path != *other);
     let covered: Vec<_> =
         above.map(|other| files.resolve(other, &[])).chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect();

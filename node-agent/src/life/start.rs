@@ -3,7 +3,7 @@
 use super::bundle::bundle;
 use super::companions::{self, kill_companions, watch_companions};
 use super::lease::lease;
-use super::network::{connect, let_ping};
+use super::network::{connect, init_of, let_ping};
 use super::remove::{Rest, clear};
 use super::{Life, watch_when};
 use crate::instance::{Contents, Member, criu_logs, dump_dir, fresh_dir, note_members, runtime_id};
@@ -12,7 +12,7 @@ use crate::{failpoint, images};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::restore::Connections;
 use container_checkpoint::verify::Verify;
-use container_runtime::{Bundle, Container, RestoreOrder};
+use container_runtime::{Bundle, RestoreOrder};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use tokio::sync::oneshot;
@@ -29,9 +29,9 @@ pub(crate) async fn start(
     let mut others = plans(life, id, task, Contents::Here).await?;
     let made = others.remove(0).bundle;
     let container = life.make(id, move |machine| Ok(machine.runtime.create(&made)?)).await?;
-    let pid = init_pid(&life.machine, &container).await?;
-    connect(&life.machine, id, task.ip, pid).await?;
-    let_ping(&life.machine, pid).await;
+    let init = init_of(&life.machine, &container).await?;
+    connect(&life.machine, id, task.ip, &init).await?;
+    let_ping(&life.machine, init).await;
     life.reach.guarded(id, task).await?;
     let network = life.machine.network()?;
     network.lower_shield(&id.to_string(), task.ip).await.context("connect its network")?;
@@ -92,12 +92,6 @@ fn announce(life: &Life, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
         tracing::warn!(instance = %id, "announce the task's address: {:#}", anyhow::Error::from(error));
     }
     Ok(())
-}
-
-async fn init_pid(machine: &Machine, container: &Container) -> Result<i32> {
-    let container = container.clone();
-    let init = machine.blocking(move |_| Ok(container.init()?)).await?;
-    Ok(init.context("the container's init is gone")?.pid())
 }
 
 /// Makes everything of a container but its processes, which are to be restored. Its shim waits for them.

@@ -1,5 +1,6 @@
 //! What this machine has and can do, as the scheduler is told.
 
+use super::bounds::Bounds;
 use super::config::Config;
 use anyhow::{Context, Result};
 use container_checkpoint::dirty::Engine as Tracking;
@@ -18,12 +19,12 @@ const EPHEMERAL: u16 = 32768;
 
 /// Describes this machine: its size, its versions, and by which means tasks can move. `criu` is empty if there is no
 /// CRIU that works.
-pub(crate) fn about(config: &Config, criu: &str, cgroup: &str) -> Result<About> {
+pub(crate) fn about(config: &Config, bounds: &Bounds, criu: &str, cgroup: &str) -> Result<About> {
     let cpus = std::thread::available_parallelism().context("count processors")?.get();
     let machine = Amounts {
         cpu_millis: u64::try_from(cpus).unwrap_or(1) * 1000,
-        memory_bytes: memory_bytes(&read("/proc/meminfo")?).context("/proc/meminfo has no MemTotal")?,
-        pids: read("/proc/sys/kernel/pid_max")?.trim().parse().context("/proc/sys/kernel/pid_max")?,
+        memory_bytes: bounds.memory_bytes,
+        pids: bounds.pids,
         disk_bytes: disk_bytes(&config.data_dir)?,
     };
     Ok(About {
@@ -120,7 +121,7 @@ fn cpu_features() -> CpuFeatures {
     }
 }
 
-fn read(path: &str) -> Result<String> {
+pub(super) fn read(path: &str) -> Result<String> {
     std::fs::read_to_string(Path::new(path)).with_context(|| format!("read {path}"))
 }
 
@@ -143,7 +144,7 @@ fn taken_by_volumes(dir: &Path) -> std::io::Result<u64> {
     std::fs::read_dir(dir)?.map(taken).sum()
 }
 
-fn memory_bytes(meminfo: &str) -> Option<u64> {
+pub(super) fn memory_bytes(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kibibytes * 1024)

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::Verify;
+use dray_model::address::ID_RANGE;
 use dray_model::spec::Labels;
 use dray_model::{CpuMillis, MemoryBytes, NodeName};
 use serde::Deserialize;
@@ -62,6 +63,12 @@ pub(crate) struct Config {
     /// What all tasks may use together, if that isn't the whole machine.
     #[serde(default)]
     pub(crate) capacity: Capacity,
+    /// What keeps tasks and images from taking all of the machine.
+    #[serde(default)]
+    pub(crate) limits: Limits,
+    /// The lowest of the node's user ids that containers have. All nodes of a cluster need the same.
+    #[serde(default = "default_first_id")]
+    pub(crate) first_id: u32,
     /// The tunnel that connects the containers of all nodes.
     #[serde(default)]
     pub(crate) vxlan: Vxlan,
@@ -109,6 +116,20 @@ pub(crate) struct Capacity {
     pub(crate) disk: Option<MemoryBytes>,
 }
 
+/// What keeps tasks and images from taking all of the machine. The module `bounds` has the defaults.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Limits {
+    /// The free space in `data_dir` that images and arriving tasks must leave.
+    pub(crate) disk_reserve: Option<MemoryBytes>,
+    /// The memory that all tasks together must leave.
+    pub(crate) memory_reserve: Option<MemoryBytes>,
+    /// The size of one unpacked image.
+    pub(crate) image: Option<MemoryBytes>,
+    /// What one container may write outside of its volumes.
+    pub(crate) container_files: Option<MemoryBytes>,
+}
+
 /// How tasks move away from this node, and to it.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -152,6 +173,10 @@ fn default_cgroup() -> PathBuf {
     "dray".into()
 }
 
+fn default_first_id() -> u32 {
+    ID_RANGE
+}
+
 fn default_vni() -> u32 {
     42
 }
@@ -174,6 +199,10 @@ impl Config {
         ensure!(config.listen.port() != 0, "listen: name a port");
         ensure!(!config.listen.ip().is_unspecified(), "listen: name the address that others connect to");
         ensure!((1..1 << 24).contains(&config.vxlan.vni), "vxlan.vni: use 1 to 16777215");
+        ensure!(
+            config.first_id >= ID_RANGE && config.first_id.is_multiple_of(ID_RANGE),
+            "first_id: use a multiple of {ID_RANGE}, such as 1073741824"
+        );
         let connections = config.migration.connections.unwrap_or(1);
         ensure!(
             (1..=CONNECTIONS_MAX).contains(&connections),
@@ -218,6 +247,7 @@ mod tests {
             (GOOD.replace(r#"["10.77.0.1:7000"]"#, "[]"), "schedulers"),
             (GOOD.replace("node-1", "Node_1"), "Node_1"),
             (GOOD.replace("10.77.0.11:7100", "0.0.0.0:7100"), "listen"),
+            (format!("first_id = 0{GOOD}"), "first_id"),
             (GOOD.replace("4Gi", "4Q"), "4Q"),
             (GOOD.replace("200Mi", "fast"), "fast"),
             (GOOD.replace("bandwidth = \"200Mi\"", "connections = 0"), "migration.connections"),

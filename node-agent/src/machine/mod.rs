@@ -3,17 +3,21 @@
 //! agent that does it.
 
 mod about;
+mod bounds;
 mod config;
+mod ids;
 
 pub(crate) use config::{Config, Encryption};
 
 use about::{about, taken_ports};
 use anyhow::{Context as _, Result, anyhow};
+use bounds::Bounds;
 use container_checkpoint::criu::Criu;
 use container_image::ImageStore;
 use container_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
 use container_runtime::{CgroupRoot, Runtime, Version};
 use dray_model::ClusterCidr;
+use dray_model::address::ID_RANGE;
 use dray_model::node::About;
 use dray_proto::tls::{Credentials, Files};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
@@ -33,6 +37,7 @@ pub(crate) struct Machine(Arc<Facilities>);
 pub(crate) struct Facilities {
     pub(crate) config: Config,
     pub(crate) about: About,
+    pub(crate) bounds: Bounds,
     pub(crate) credentials: Credentials,
     pub(crate) runtime: Runtime,
     pub(crate) cgroups: CgroupRoot,
@@ -73,9 +78,17 @@ impl Machine {
         let (criu, version) = find_criu().unzip();
         let cgroups = CgroupRoot::discover(&config.cgroup).context("find the cgroups")?;
         cgroups.ensure().context("make the agent's cgroup")?;
+        if let Err(error) = cgroups.cgroup().confine_devices() {
+            tracing::warn!(
+                "keep containers from devices by a cgroup; now only their mounts do that: {:#}",
+                anyhow!(error)
+            );
+        }
+        ids::ensure_unchanged(&config)?;
+        let bounds = Bounds::of(&config)?;
         let files =
             Files { ca: config.tls.ca.clone(), cert: config.tls.cert.clone(), key: config.tls.key.clone() };
-        let mut about = about(&config, &version.unwrap_or_default(), layout(&cgroups))?;
+        let mut about = about(&config, &bounds, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
         if is_encrypted {
@@ -87,7 +100,10 @@ impl Machine {
             credentials: Credentials::load(&files)?,
             runtime: Runtime::new(dir("containers"), run_dir)?,
             cgroups,
-            images: ImageStore::open(dir("images")).context("open the image store")?,
+            images: ImageStore::open(dir("images"))
+                .context("open the image store")?
+                .with_reserve(bounds.reserve.bytes),
+            bounds,
             criu,
             network: OnceCell::default(),
             config,
@@ -105,7 +121,10 @@ impl Machine {
             port: self.config.vxlan.port,
             is_encrypted: self.config.encryption == Encryption::Wireguard,
         };
-        let make = || async { anyhow::Ok((place, NodeNetwork::ensure(spec).await?)) };
+        let make = || async {
+            ids::check(self.config.first_id, place.cidr)?;
+            anyhow::Ok((place, NodeNetwork::ensure(spec).await?))
+        };
         let (joined, _) = self.network.get_or_try_init(make).await.context("make the node's network")?;
         anyhow::ensure!(
             *joined == place,
@@ -130,7 +149,8 @@ impl Machine {
     /// task's address.
     pub(crate) fn root_id(&self, ip: Ipv4Addr) -> Result<u32> {
         let (place, _) = self.joined()?;
-        place.cidr.id_base(ip).context("the task's address is outside of the cluster's range")
+        let base = place.cidr.id_base(ip).map(|base| base - ID_RANGE + self.config.first_id);
+        base.context("the task's address is outside of the cluster's range")
     }
 
     fn joined(&self) -> Result<&(Place, NodeNetwork)> {

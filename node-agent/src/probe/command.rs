@@ -98,13 +98,9 @@ fn first_line(said: &[u8]) -> String {
     text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default().to_owned()
 }
 
-/// A command as it is called in messages: the script of a shell, or the program with its arguments.
+/// A command as it is called in messages: only its program. Arguments and scripts often have a password.
 pub(super) fn shown(command: &[String]) -> String {
-    let text = match command {
-        [_shell, option, script, ..] if option == "-c" => script.clone(),
-        words => words.join(" "),
-    };
-    let line = text.lines().next().unwrap_or_default();
+    let line = command.first().and_then(|program| program.split_whitespace().next()).unwrap_or_default();
     match line.char_indices().nth(SHOWN_LETTERS) {
         Some((end, _)) => format!("`{}...`", &line[..end]),
         None => format!("`{line}`"),
@@ -118,8 +114,8 @@ mod tests {
     #[test]
     fn a_command_has_a_short_name() {
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        assert_eq!(shown(&words(&["redis-cli", "ping"])), "`redis-cli ping`");
-        assert_eq!(shown(&words(&["/bin/sh", "-c", "curl -f x\nexit 1"])), "`curl -f x`");
+        assert_eq!(shown(&words(&["redis-cli", "-a", "password", "ping"])), "`redis-cli`");
+        assert_eq!(shown(&words(&["/bin/sh", "-c", "PASSWORD=x psql"])), "`/bin/sh`");
         assert_eq!(shown(&words(&[&"é".repeat(61)])), format!("`{}...`", "é".repeat(60)));
     }
 

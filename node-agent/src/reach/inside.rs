@@ -4,6 +4,7 @@ use crate::instance::live;
 use crate::machine::Machine;
 use anyhow::Result;
 use container_network::{NetNs, Transport};
+use container_runtime::Process;
 use dray_model::assignment::Assignment;
 use dray_model::catalog::Catalog;
 use dray_model::ids::InstanceId;
@@ -77,7 +78,7 @@ pub(super) async fn fit(machine: &Machine, assignment: Arc<Assignment>, mtu: u32
 fn namespaces(machine: &Machine, assignment: &Assignment) -> Vec<NetNs> {
     let namespace = |id: InstanceId| {
         let (_, state) = live(machine, &id).ok()?;
-        NetNs::of_pid(u32::try_from(state.init?.pid).ok()?).ok()
+        Process::open(state.init?).ok()??.network().ok().map(NetNs::from)
     };
     let instances =
         assignment.tasks.values().map(|task| InstanceId { task: task.task.clone(), epoch: task.epoch });

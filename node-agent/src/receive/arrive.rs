@@ -21,6 +21,7 @@ use agent_core::versions::{Side as Speaker, Versions, agree};
 use anyhow::{Result, anyhow, ensure};
 use container_checkpoint::preflight::Needs;
 use dray_model::NodeName;
+use dray_model::address::ID_RANGE;
 use dray_model::ids::MigrationId;
 use dray_model::migration::{Side, Step};
 use dray_proto::v1::migrate_request::Message;
@@ -84,6 +85,11 @@ fn check(target: &Target, incoming: &Incoming, start: &MigrateStart) -> Result<N
     let (needs, unmet) = unmet(&target.machine, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "it can't be moved here: {}", unmet.join("; "));
+    let (there, here) = (needs.first_id.unwrap_or(ID_RANGE), target.machine.config.first_id);
+    ensure!(
+        there == here,
+        "it can't be moved here: `first_id` is {here} here and {there} on the source; restart the task instead"
+    );
     Ok(needs)
 }
 

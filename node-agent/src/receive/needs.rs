@@ -9,7 +9,8 @@ use dray_model::node::is_older;
 /// Reads what a task needs, as the source has written it. Returns that, and what this node lacks of it.
 pub(crate) fn unmet(machine: &Machine, needs: &[u8]) -> Result<(Needs, Vec<Blocker>)> {
     let needs: Needs = serde_json::from_slice(needs).context("understand what the task needs")?;
-    let offer = Offer::here(&needs, &machine.config.data_dir, dump_room(machine)?)?;
+    let mut offer = Offer::here(&needs, &machine.config.data_dir, dump_room(machine)?)?;
+    offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.bounds.reserve.bytes);
     let mut unmet = needs.unmet(&offer);
     unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
     Ok((needs, unmet))

@@ -6,7 +6,7 @@ use super::inbox::Received;
 use crate::clock::Clock;
 use crate::failpoint;
 use crate::instance::{Member, live, members, runtime_id};
-use crate::life::{Packets, connect, give_back, let_ping, watch_companion, watch_when};
+use crate::life::{Packets, connect, give_back, init_of, let_ping, watch_companion, watch_when};
 use crate::machine::Machine;
 use crate::probe::{remember, standing};
 use crate::transfer::Note;
@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use container_checkpoint::SealedStore;
 use container_checkpoint::criu::QuickMoves;
 use container_network::{Incoming, NetNs, Outgoing, add_own_address};
-use container_runtime::{Adopted, Container, Event as ShimEvent, Hook};
+use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Process};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use futures::future::try_join_all;
@@ -132,11 +132,15 @@ impl Ready {
         fetch(target, id);
         let pid = held(&mut self.events, Hook::SetupNamespaces).await?;
         failpoint::reach(&target.machine.config.name, "target-joining").await?;
+        let init = match init_of(&target.machine, &self.container).await {
+            Ok(init) => init,
+            Err(error) => return Err(reason(&mut self.events).await.unwrap_or(error)),
+        };
         clock.lap("restore namespaces");
         if received.note.busy_loopback {
-            loopback(&target.machine, pid, NetNs::close_loopback).await?;
+            loopback(&target.machine, &init, NetNs::close_loopback).await?;
         }
-        let joined = join(&target.machine, id, (self.ip, self.also), pid).await;
+        let joined = join(&target.machine, id, (self.ip, self.also), &init).await;
         clock.lap("connect");
         let answered = match joined {
             Ok(outgoing) => {
@@ -161,13 +165,13 @@ impl Ready {
         tokio::task::spawn_blocking(move || drop(moves));
         self.await_processes(received.memory).await?;
         if received.note.busy_loopback {
-            loopback(&target.machine, pid, NetNs::open_loopback).await?;
+            loopback(&target.machine, &init, NetNs::open_loopback).await?;
         }
         clock.lap("restore processes");
         find_peers(&target.machine, pid);
         tokio::spawn({
             let machine = target.machine.clone();
-            async move { let_ping(&machine, pid).await }
+            async move { let_ping(&machine, init).await }
         });
         if let Some(health) = received.note.health {
             remember(&target.machine, id, &health);
@@ -269,8 +273,13 @@ async fn begin(machine: &Machine, container: &Container, memory: Option<SealedSt
         .await
 }
 
-async fn loopback(machine: &Machine, pid: i32, change: fn(&NetNs) -> std::io::Result<()>) -> Result<()> {
-    let changed = machine.blocking(move |_| Ok(change(&NetNs::of_pid(u32::try_from(pid)?)?)?));
+async fn loopback(
+    machine: &Machine,
+    init: &Process,
+    change: fn(&NetNs) -> std::io::Result<()>,
+) -> Result<()> {
+    let namespace = NetNs::from(init.network()?);
+    let changed = machine.blocking(move |_| Ok(change(&namespace)?));
     changed.await.context("protect the connections between its containers with nft")
 }
 
@@ -279,11 +288,11 @@ async fn join(
     machine: &Machine,
     id: &InstanceId,
     (ip, also): (Ipv4Addr, Option<Ipv4Addr>),
-    pid: i32,
+    init: &Process,
 ) -> Result<Outgoing> {
-    connect(machine, id, ip, pid).await?;
+    connect(machine, id, ip, init).await?;
     if let Some(also) = also {
-        let namespace = NetNs::of_pid(u32::try_from(pid)?).context("open its network namespace")?;
+        let namespace = NetNs::from(init.network().context("open its network namespace")?);
         add_own_address(&namespace, also)
             .await
             .with_context(|| format!("give the container {also} as a second address"))?;

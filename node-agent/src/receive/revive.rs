@@ -10,6 +10,7 @@ use super::unpack::{Coming, Who};
 use crate::checkpoint::{Chain, chain};
 use crate::clock::Clock;
 use crate::failpoint;
+use crate::instance::next_generation;
 use crate::life::{lease, prepare};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -41,7 +42,7 @@ pub(crate) async fn revive(
     // Sockets may be bound to the address of the task that was captured.
     ready.also = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
     let inbox = Inbox::new(target, Coming { id: id.clone(), who, needs, volumes: task.volumes.clone() });
-    if let Err(error) = fill(&mut ready, inbox, file).await {
+    if let Err(error) = fill((&target.machine, id), &mut ready, inbox, file).await {
         ready.give_up().await;
         return Err(error);
     }
@@ -67,7 +68,12 @@ fn check(machine: &Machine, file: &Chain) -> Result<Needs> {
     Ok(needs)
 }
 
-async fn fill(ready: &mut Ready, inbox: Inbox, mut file: Chain) -> Result<()> {
+async fn fill(
+    (machine, id): (&Machine, &InstanceId),
+    ready: &mut Ready,
+    inbox: Inbox,
+    mut file: Chain,
+) -> Result<()> {
     let (to, messages) = mpsc::channel(MESSAGES);
     let reading = tokio::task::spawn_blocking(move || {
         let read = file.replay(&mut |message| to.blocking_send(Ok(message)).context("no longer wanted"));
@@ -81,5 +87,6 @@ async fn fill(ready: &mut Ready, inbox: Inbox, mut file: Chain) -> Result<()> {
     let mut clock = Clock::begin(Side::Target);
     let received = receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
     reading.await.map_err(|_| anyhow!("a worker panicked"))?;
+    next_generation(machine, id)?;
     ready.restore(received, &mut clock).await
 }

@@ -51,7 +51,7 @@ pub(crate) fn take(
     coming: &Coming,
     archive: &Archive,
     files: Option<Files>,
-    mut reader: Reader,
+    reader: Reader,
 ) -> Result<Taken> {
     let (companion, archive) = archive.split();
     let id = members(machine, &coming.id)?.into_iter().find(|member| member.companion() == companion);
@@ -66,6 +66,7 @@ pub(crate) fn take(
         Some(files) => files,
         None => open(machine, coming, id, archive)?,
     };
+    let mut reader = machine.bounds.reserve.guard(reader);
     match &mut files {
         Files::Tree(tree) => drop(tree.apply(&mut reader)?),
         Files::Blocks(volume) => drop(volume.apply(&mut reader)?),

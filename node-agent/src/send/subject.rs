@@ -119,7 +119,12 @@ impl Subject {
         let disk_bytes = disk_bytes(machine, id)?;
         let needs = Needs::of(&self.report, &self.spec.mounts, disk_bytes, &machine.about.capabilities.criu);
         let memory_bytes = self.all().map(Subject::tmpfs_bytes).fold(needs.memory_bytes, u64::saturating_add);
-        Ok(Needs { memory_bytes, checkpoint_bytes: checkpoint_bytes(&self.report, terms.engine), ..needs })
+        Ok(Needs {
+            memory_bytes,
+            checkpoint_bytes: checkpoint_bytes(&self.report, terms.engine),
+            first_id: Some(machine.config.first_id),
+            ..needs
+        })
     }
 
     /// How much memory the files in the container's tmpfs mounts take. A mount that can't be read fails the move later.

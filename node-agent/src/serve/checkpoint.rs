@@ -112,7 +112,9 @@ pub(super) async fn import(
         if bytes > IMPORT_BYTES_MAX {
             return Err(Status::invalid_argument(format!("a file of more than {IMPORT_BYTES_MAX} bytes")));
         }
-        let written = tokio::task::block_in_place(|| file.write_all(&chunk));
+        let written = tokio::task::block_in_place(|| {
+            checkpoints.machine.bounds.reserve.check().and_then(|()| file.write_all(&chunk))
+        });
         written.map_err(|error| Status::internal(format!("write the file: {error}")))?;
     }
     let here = checkpoints.clone();

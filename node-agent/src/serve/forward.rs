@@ -56,7 +56,7 @@ async fn connect(agent: &Agent, task: &TaskId, port: u16) -> io::Result<TcpStrea
                 let (container, _) = live(machine, &id)?;
                 let init = container.init()?.context("it has no process")?;
                 let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-                let namespace = NetNs::of_pid(u32::try_from(init.pid())?)?;
+                let namespace = NetNs::from(init.network()?);
                 let stream =
                     namespace.run(move || std::net::TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))??;
                 stream.set_nonblocking(true)?;

@@ -5,7 +5,7 @@ use crate::clock::unix_ms;
 use crate::images::{self, Images};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
-use container_image::{Digest, ImageConfig, ImportError, ImportOptions, Imported, Reference, UnpackLimits};
+use container_image::{Digest, ImageConfig, ImportError, ImportOptions, Imported, Reference};
 use dray_proto::v1::import_image_request::Message;
 use dray_proto::v1::{FetchImageRequest, Image, ImageChunk, ImportImageRequest, ImportImageResponse};
 use std::collections::BTreeSet;
@@ -104,18 +104,17 @@ pub(super) async fn import(
 }
 
 /// Imports an archive that has images or a plain root file system.
-fn import_archive(
-    images: &Images,
-    mut reader: impl Read,
-    reference: Option<Reference>,
-) -> Result<Vec<Imported>> {
+fn import_archive(images: &Images, reader: impl Read, reference: Option<Reference>) -> Result<Vec<Imported>> {
     let (machine, store) = (&images.machine, &images.machine.images);
     // The archive is kept in a file, because it may have to be read twice.
     let mut archive =
         tempfile::tempfile_in(&machine.config.data_dir).context("make a file for the archive")?;
-    std::io::copy(&mut reader, &mut archive)?;
+    let max_bytes = machine.bounds.image.max_bytes;
+    let mut reader = machine.bounds.reserve.guard(reader).take(max_bytes.saturating_add(1));
+    let bytes = std::io::copy(&mut reader, &mut archive)?;
+    ensure!(bytes <= max_bytes, "the archive has more than the limit of {max_bytes} bytes (`limits.image`)");
     archive.rewind()?;
-    let options = ImportOptions { reference: reference.clone(), ..ImportOptions::default() };
+    let options = ImportOptions { reference: reference.clone(), max_bytes, ..ImportOptions::default() };
     let before: BTreeSet<Reference> =
         store.list()?.iter().map(|(name, digest)| name.pinned(digest)).collect();
     let imported = match store.import(&archive, &options) {
@@ -140,6 +139,6 @@ fn import_archive(
 /// An error if the cluster can't use the image by this name, or no container can be made from it.
 fn check(machine: &Machine, Imported { reference, image }: &Imported) -> Result<()> {
     ensure!(reference.digest().is_none(), "{reference} has a digest: give it a name and a tag with --name");
-    machine.images.unpack(image, &UnpackLimits::default())?;
+    machine.images.unpack(image, &machine.bounds.image)?;
     Ok(())
 }

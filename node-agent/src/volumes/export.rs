@@ -137,7 +137,7 @@ fn store(machine: &Machine, start: &StoreVolumeStart, chunks: mpsc::Receiver<Chu
         let mut stream = BufReader::with_capacity(CHUNK_BYTES, Received { chunks, current: Bytes::new() });
         ensure!(!stream.fill_buf()?.is_empty(), "nothing was sent");
         while !stream.fill_buf()?.is_empty() {
-            target.apply(&mut stream)?;
+            target.apply(machine.bounds.reserve.guard(&mut stream))?;
         }
         target.finish()?;
         ensure!(is_volume(&home.arriving())?, "it has no file system as volumes have it");

@@ -227,7 +227,10 @@ fn take_down(dir: &Path, keep_data: bool, out: &mut Out) -> Result<()> {
 /// Replaces this process by the command. Returns only if that fails.
 fn exec(cluster: &Cluster, member: Member, command: &[OsString]) -> Result<()> {
     let [program, arguments @ ..] = command else { bail!("no command was given") };
+    let here = std::env::current_dir();
     cluster.inside(member, || {
+        // Entering a node's mounts leads to `/`. The command starts there if the node lacks the caller's directory.
+        let _ = here.and_then(std::env::set_current_dir);
         let failed = std::process::Command::new(program).args(arguments).exec();
         Err(failed).with_context(|| format!("run {}", program.display()))
     })

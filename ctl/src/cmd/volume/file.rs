@@ -39,7 +39,7 @@ pub(super) async fn export(
     let part = PathBuf::from(format!("{}.part-{}", path.display(), std::process::id()));
     let writing = || format!("write {}", part.display());
     let mut file = OpenOptions::new();
-    let file = file.write(true).create(true).truncate(true).mode(0o600).open(&part).await;
+    let file = file.write(true).create_new(true).mode(0o600).open(&part).await;
     let mut file = file.with_context(writing)?;
     let received = unless_interrupted(receive(client, name, &mut file, out)).await;
     let Ok(Some(size)) = received else {

@@ -32,6 +32,8 @@ pub struct Needs {
     pub checkpoint_bytes: u64,
     /// The version of the source's CRIU.
     pub criu: String,
+    /// Where the user ids of containers begin on the source. `None` if the source is too old to say.
+    pub first_id: Option<u32>,
 }
 
 /// What a target has.
@@ -66,6 +68,7 @@ impl Needs {
             disk_bytes,
             checkpoint_bytes: 0,
             criu: criu.to_owned(),
+            first_id: None,
         }
     }
 

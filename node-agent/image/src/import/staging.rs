@@ -36,7 +36,7 @@ impl<'s> Staging<'s> {
     /// Stages what the reader gives, to its end.
     pub(crate) fn add(&mut self, reader: impl Read) -> io::Result<Blob> {
         let mut file = NamedTempFile::new_in(self.dir.path())?;
-        let mut reader = Hashing::new(Limited::new(reader, self.bytes_left));
+        let mut reader = Hashing::new(Limited::new(self.store.reserve.guard(reader), self.bytes_left));
         io::copy(&mut reader, &mut file)?;
         let (digest, size) = reader.finish();
         self.bytes_left -= size;

@@ -14,6 +14,7 @@ mod layer;
 mod sparse;
 mod stack;
 mod tree;
+mod verified;
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -33,12 +34,12 @@ pub use self::entry::EntryError;
 
 const READ_BUFFER: usize = 256 << 10;
 
-/// How much one layer may unpack to. More is taken for an attack.
+/// How much an image may unpack to. More is taken for an attack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnpackLimits {
-    /// Bytes of the uncompressed tar, and of the files written, each.
+    /// Bytes of all uncompressed layers together. Also of the files of one layer, which holes can make larger.
     pub max_bytes: u64,
-    /// Entries of the tar.
+    /// Entries of one layer.
     pub max_entries: u64,
 }
 
@@ -68,6 +69,14 @@ pub enum UnpackError {
         /// The system's answer.
         #[source]
         cause: io::Error,
+    },
+    /// The layers together are too large.
+    #[error("image {image} unpacks to more than the limit of {limit} bytes (`limits.image`)")]
+    TooLarge {
+        /// The image's manifest.
+        image: Digest,
+        /// The limit.
+        limit: u64,
     },
     /// One layer failed.
     #[error("unpack layer {layer} of image {image}")]
@@ -119,38 +128,52 @@ impl ImageStore {
     pub fn unpack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let lock_error = |cause| UnpackError::Lock { image: image.manifest.clone(), cause };
         let _shared = self.share().map_err(lock_error)?;
-        let unpack = |layer: &Layer| {
-            self.ensure_layer(layer, limits).map_err(|cause| UnpackError::Layer {
+        let mut bytes = 0;
+        for layer in &image.layers {
+            bytes += self.ensure_layer(layer, limits).map_err(|cause| UnpackError::Layer {
                 image: image.manifest.clone(),
                 layer: layer.blob.digest.clone(),
                 cause,
-            })
+            })?;
+            if bytes > limits.max_bytes {
+                return Err(UnpackError::TooLarge { image: image.manifest.clone(), limit: limits.max_bytes });
+            }
+        }
+        Ok(image.layers.iter().map(|layer| self.layer_path(&layer.diff_id)).collect())
+    }
+
+    /// Returns the layer's uncompressed size.
+    fn ensure_layer(&self, layer: &Layer, limits: &UnpackLimits) -> Result<u64, LayerError> {
+        let open = || File::open(self.blob_path(&layer.blob.digest));
+        let bytes = match (self.ensure_layer_from(layer, limits, open)?, self.verified_bytes(layer)) {
+            (_, Some(bytes)) => return Ok(bytes),
+            (Some(bytes), None) => bytes,
+            (None, None) => read_layer(layer, open().map_err(LayerError::Archive)?, limits, |tar| {
+                io::copy(tar, &mut io::sink()).map(drop).map_err(LayerError::Archive)
+            })?,
         };
-        image.layers.iter().map(unpack).collect()
+        self.note_verified(layer, bytes);
+        Ok(bytes)
     }
 
-    fn ensure_layer(&self, layer: &Layer, limits: &UnpackLimits) -> Result<PathBuf, LayerError> {
-        self.ensure_layer_from(layer, limits, || File::open(self.blob_path(&layer.blob.digest)))
-    }
-
-    /// Unpacks a layer from the blob that `open` gives, unless the layer is unpacked already.
+    /// Unpacks a layer from the blob that `open` gives, and returns its uncompressed size. `None` if it is unpacked already.
     pub(crate) fn ensure_layer_from<R: Read>(
         &self,
         layer: &Layer,
         limits: &UnpackLimits,
         open: impl FnOnce() -> io::Result<R>,
-    ) -> Result<PathBuf, LayerError> {
+    ) -> Result<Option<u64>, LayerError> {
         let path = self.layer_path(&layer.diff_id);
         if path.is_dir() {
-            return Ok(path);
+            return Ok(None);
         }
         // Many tasks of one image start at once; one of them unpacks, the others wait for it here.
         let lock = self.tmp_dir().join(format!("{}.lock", layer.diff_id.hex()));
         let _alone = Lock::wait(&lock, Sharing::Exclusive).map_err(LayerError::Begin)?;
-        if !path.is_dir() {
-            self.unpack_layer(layer, open().map_err(LayerError::Archive)?, limits, &path)?;
+        if path.is_dir() {
+            return Ok(None);
         }
-        Ok(path)
+        self.unpack_layer(layer, open().map_err(LayerError::Archive)?, limits, &path).map(Some)
     }
 
     fn unpack_layer(
@@ -159,22 +182,35 @@ impl ImageStore {
         blob: impl Read,
         limits: &UnpackLimits,
         path: &Path,
-    ) -> Result<(), LayerError> {
+    ) -> Result<u64, LayerError> {
         let dir = TempDir::with_prefix_in("layer-", self.tmp_dir()).map_err(LayerError::Begin)?;
         let root = dir.path().join("root");
         std::fs::create_dir(&root).map_err(LayerError::Begin)?;
-        let plain =
-            Decompressed::new(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
-        let mut hashing = Hashing::new(Limited::new(plain, limits.max_bytes));
-        // Decompressing and hashing are faster in large pieces than in those that a tar is read in.
-        layer::unpack(BufReader::with_capacity(READ_BUFFER, &mut hashing), &root, limits)?;
-        let (actual, _) = hashing.finish();
-        if actual != layer.diff_id {
-            return Err(LayerError::DiffId { expected: layer.diff_id.clone(), actual });
-        }
+        let bytes =
+            read_layer(layer, blob, limits, |tar| layer::unpack(self.reserve.guard(tar), &root, limits))?;
         publish(&root, path).map_err(LayerError::Publish)?;
-        durable::sync_directory(&self.layers_dir()).map_err(LayerError::Publish)
+        durable::sync_directory(&self.layers_dir()).map_err(LayerError::Publish)?;
+        Ok(bytes)
     }
+}
+
+/// Lets `read` read the tar in a blob, and checks the diff id. Returns the size of the tar.
+fn read_layer(
+    layer: &Layer,
+    blob: impl Read,
+    limits: &UnpackLimits,
+    read: impl FnOnce(&mut dyn Read) -> Result<(), LayerError>,
+) -> Result<u64, LayerError> {
+    let plain =
+        Decompressed::new(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
+    let mut hashing = Hashing::new(Limited::new(plain, limits.max_bytes));
+    // Decompressing and hashing are faster in large pieces than in those that a tar is read in.
+    read(&mut BufReader::with_capacity(READ_BUFFER, &mut hashing))?;
+    let (actual, bytes) = hashing.finish();
+    if actual != layer.diff_id {
+        return Err(LayerError::DiffId { expected: layer.diff_id.clone(), actual });
+    }
+    Ok(bytes)
 }
 
 /// Everything of the layer must be on disk before the name that promises a complete one.

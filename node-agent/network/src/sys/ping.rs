@@ -5,8 +5,8 @@
     reason = "the setting takes ids of the writer's user namespace, which only a process of its own can join"
 )]
 
-use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::{WaitStatus, waitpid};
@@ -24,15 +24,11 @@ const EVERY_GROUP: &[u8] = b"0 65535";
 ///
 /// # Errors
 /// When the process is gone, or the kernel refuses.
-pub fn let_ping(pid: i32) -> io::Result<()> {
-    let namespace = |name| File::open(format!("/proc/{pid}/ns/{name}"));
-    let (users, network) = (namespace("user")?, namespace("net")?);
+pub fn let_ping(pidfd: impl AsFd) -> io::Result<()> {
     // SAFETY: until it ends, the child only makes system calls. It neither allocates nor locks.
     match unsafe { fork()? } {
         ForkResult::Child => {
-            let done = setns(&users, CloneFlags::CLONE_NEWUSER)
-                .and_then(|()| setns(&network, CloneFlags::CLONE_NEWNET))
-                .is_ok()
+            let done = setns(&pidfd, CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).is_ok()
                 && open(SETTING, OFlags::WRONLY, Mode::empty())
                     .is_ok_and(|file| write(file, EVERY_GROUP).is_ok());
             // SAFETY: _exit(2) runs nothing of this program.

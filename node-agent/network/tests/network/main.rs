@@ -45,7 +45,7 @@ async fn containers_on_two_nodes_talk() {
 async fn a_namespace_may_belong_to_a_user_namespace() {
     let lab = Lab::new(1).await;
     let mut process = sys::start_in_user_namespace();
-    let namespace = NetNs::of_pid(process.id()).unwrap();
+    let namespace = NetNs::open(format!("/proc/{}/ns/net", process.id()).as_ref()).unwrap();
     let connected = lab.nodes[0].ensure_veth(&VethSpec { instance: "u-0@1", address: SERVER }, &namespace);
     connected.await.unwrap();
     lab.nodes[0].lower_shield("u-0@1", SERVER).await.unwrap();

@@ -141,7 +141,7 @@ fn delegated(root: &Hierarchy) -> String {
         Controller::Cpu => Some("+cpu"),
         Controller::Memory => Some("+memory"),
         Controller::Pids => Some("+pids"),
-        Controller::Cpuacct | Controller::Freezer | Controller::Io => None,
+        Controller::Cpuacct | Controller::Freezer | Controller::Io | Controller::Devices => None,
     };
     root.controllers.iter().filter_map(name).collect::<Vec<_>>().join(" ")
 }
@@ -201,12 +201,12 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
     Cgroup { hierarchies }
 }
 
-/// Leaves each controller to one hierarchy only: the v2 tree's, if it has it.
+/// Leaves each controller to one hierarchy only: the v2 tree's, if it has it. The v2 tree can always confine devices.
 fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     let v2: Vec<Controller> = hierarchies
         .iter()
         .filter(|h| h.version == Version::V2)
-        .flat_map(|h| h.controllers.iter().copied())
+        .flat_map(|h| h.controllers.iter().copied().chain([Controller::Devices]))
         .collect();
     for hierarchy in hierarchies.iter_mut().filter(|h| h.version == Version::V1) {
         hierarchy.controllers.retain(|controller| !v2.contains(controller));
@@ -270,6 +270,7 @@ fn v1_controller(option: &str) -> Option<Controller> {
         "cpuacct" => Some(Controller::Cpuacct),
         "memory" => Some(Controller::Memory),
         "pids" => Some(Controller::Pids),
+        "devices" => Some(Controller::Devices),
         "freezer" => Some(Controller::Freezer),
         _other => None,
     }
@@ -302,13 +303,14 @@ mod tests {
 31 23 0:28 / /sys/fs/cgroup rw,relatime - tmpfs tmpfs rw,mode=755
 32 31 0:29 / /sys/fs/cgroup/cpu,cpuacct rw,relatime - cgroup cgroup rw,cpu,cpuacct
 35 31 0:32 / /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory
+36 31 0:33 / /sys/fs/cgroup/devices rw,relatime - cgroup cgroup rw,devices
 37 31 0:34 / /sys/fs/cgroup/freezer rw,relatime - cgroup cgroup rw,freezer
 39 31 0:36 / /sys/fs/cgroup/pids rw,relatime shared:9 - cgroup cgroup rw,pids
 40 31 0:37 / /sys/fs/cgroup/systemd rw,relatime - cgroup cgroup rw,name=systemd
 41 31 0:38 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw
 ";
     const HYBRID_SELF: &str =
-        "8:pids:/\n6:freezer:/\n4:memory:/up/me\n1:cpu,cpuacct:/\n9:name=systemd:/\n0::/\n";
+        "8:pids:/\n6:freezer:/\n5:devices:/\n4:memory:/up/me\n1:cpu,cpuacct:/\n9:name=systemd:/\n0::/\n";
     const V2: &str = "25 30 0:22 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
 
     fn describe(cgroup: &Cgroup) -> Vec<String> {
@@ -337,6 +339,7 @@ mod tests {
             HYBRID.lines().filter(|l| !l.contains("cgroup2")).map(|l| format!("{l}\n")).collect();
         let cgroup = own_cgroup(&mounts, HYBRID_SELF, &|_| String::new());
         assert_eq!(cgroup.freezer_dir(), Some(Path::new("/sys/fs/cgroup/freezer")));
+        assert!(cgroup.hierarchy(Controller::Devices).is_some());
     }
 
     #[test]

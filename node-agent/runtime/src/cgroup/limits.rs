@@ -139,6 +139,16 @@ impl Cgroup {
         pids.pids().set_pid_max(most).map_err(pids.failed())
     }
 
+    /// Limits all cgroups below this one together. Their use of swap stays as it is.
+    ///
+    /// # Errors
+    /// As [`Cgroup::apply_limits`].
+    pub fn limit_together(&self, memory_bytes: u64, pids: u64) -> Result<(), CgroupError> {
+        self.apply_limits(&Limits { pids: Some(pids), ..Limits::default() })?;
+        let memory = self.needed(Controller::Memory)?;
+        memory.memory().set_limit(signed(memory_bytes)).map_err(memory.failed())
+    }
+
     /// The CPU quota in force.
     ///
     /// # Errors
@@ -197,7 +207,7 @@ impl Cgroup {
             .map_err(hierarchy.failed())
     }
 
-    fn needed(&self, controller: Controller) -> Result<&Hierarchy, CgroupError> {
+    pub(super) fn needed(&self, controller: Controller) -> Result<&Hierarchy, CgroupError> {
         self.hierarchy(controller).ok_or(CgroupError::Missing { controller })
     }
 }

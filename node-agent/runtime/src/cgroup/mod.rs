@@ -10,6 +10,7 @@
 //! wait until a frozen process stands still.
 
 mod control;
+mod devices;
 mod layout;
 mod limits;
 mod usage;
@@ -47,6 +48,8 @@ pub enum Controller {
     Io,
     /// Stopping all processes.
     Freezer,
+    /// Which devices may be opened. Only a node without the v2 tree has a hierarchy for this.
+    Devices,
 }
 
 /// The interface a hierarchy speaks.

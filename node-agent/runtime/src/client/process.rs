@@ -46,6 +46,17 @@ impl Process {
         self.id.pid
     }
 
+    /// Opens the process's network namespace, and never that of a later process with the same pid.
+    ///
+    /// # Errors
+    /// When the process has ended.
+    pub fn network(&self) -> io::Result<OwnedFd> {
+        let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.id.pid))?;
+        // If the process still runs now, the pid was its own a moment ago.
+        let ended = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&Timespec::default()));
+        if retry_on_intr(ended)? == 0 { Ok(namespace.into()) } else { Err(rustix::io::Errno::SRCH.into()) }
+    }
+
     /// Sends SIGKILL. Does nothing to a process that has ended.
     ///
     /// # Errors
@@ -119,8 +130,11 @@ mod tests {
         let id = ProcessId::of(i32::try_from(child.id()).expect("a pid")).expect("runs");
         let process = Process::open(id).expect("open").expect("runs");
         assert!(!process.wait(Duration::ZERO).expect("wait"));
+        assert!(process.network().is_ok());
         process.kill().expect("kill");
         assert!(process.wait(Duration::from_secs(5)).expect("wait"));
         assert_eq!(ProcessId::of(id.pid), None, "a zombie is left");
+        let recycled = Process { id: ProcessId { pid: std::process::id().cast_signed(), ..id }, ..process };
+        assert!(recycled.network().is_err(), "it has the namespace of the pid's next owner");
     }
 }

@@ -17,7 +17,7 @@ use thiserror::Error;
 
 use super::paths::{Kind, Links, open, open_or_make};
 use crate::bundle::{Bundle, SeedFile};
-use crate::mounts::KernelFs;
+use crate::mounts::{KernelFs, is_reserved};
 use crate::rootfs::{Rootfs, Step, What, attribute_flags, set_data, set_read_only};
 use crate::shim::state::{Backing, External};
 use crate::sys::Depth;
@@ -91,6 +91,12 @@ fn perform<'a>(
     };
     let place = open_or_make(root, path, links, kind_of(mount).map_err(failed("look at", path))?);
     let place = place.map_err(|cause| place_error("make the mount point", path, cause))?;
+    // The link may be in a volume, where nobody has seen it before. The node's /proc is still there.
+    let real = std::fs::read_link(format!("/proc/self/fd/{}", place.as_raw_fd()))
+        .map_err(failed("look at", path))?;
+    if real != path && is_reserved(&real) {
+        return Err(AssembleError::Link { path: path.to_owned() });
+    }
     attach(mount.as_fd(), "", place.as_fd()).map_err(failed("mount", path))
 }
 

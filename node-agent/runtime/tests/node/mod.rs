@@ -35,6 +35,7 @@ impl Node {
         let name = format!("dray-test-{}-{number}", std::process::id());
         let cgroups = CgroupRoot::discover(Path::new(&name)).expect("cgroup layout");
         cgroups.ensure().expect("cgroup root");
+        cgroups.cgroup().confine_devices().expect("confine devices");
         make_image(&dir.path().join("image"));
         let runtime = open_runtime(dir.path());
         Self { runtime, cgroups, dir }

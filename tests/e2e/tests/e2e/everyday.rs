@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
 use dray_e2e::wait;
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ const SERVER: &str = r#"
     workingDir: /srv/app, command: [sh, -c], args: ["mv /opt/old /new &&
         dd if=/dev/urandom of=/dev/shm/file bs=1M count=1 &&
         su app -c 'for dir in /home/app /run/app /run/app/data/cache; do echo mine >$dir/file; done' &&
-        pwd >index.html && exec httpd -f -u 1000680000:1000680000"],
+        pwd >index.html && exec httpd -f -u 1000680000:1000680000 7</.dray-generation"],
     limits: {openFiles: 2000, sharedMemory: 96Mi}, security: {addCapabilities: [NET_RAW]},
     tmpfs: [{mountPath: /var/run/app/data/cache}, {mountPath: /var/run/app, size: 1Mi}],
     volumes: [{name: data, mountPath: /var/run/app/data, size: 32Mi}]"#;
@@ -51,6 +52,8 @@ fn habits_of_images_survive_moves_and_checkpoints() -> Result<()> {
             let home = cluster.running(&task)?.node;
             let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
             wait::settled("the program to have started", SOON, || look(cluster, &task))?;
+            let generation = |task: &str| cluster.ctl(&["exec", task, "cat", "/.dray-generation"]);
+            let first = generation(&task)?;
             for target in [&away, &home] {
                 cluster.moved(&task, target)?;
                 look(cluster, &task).with_context(|| format!("after the move to {target}"))?;
@@ -59,6 +62,10 @@ fn habits_of_images_survive_moves_and_checkpoints() -> Result<()> {
             cluster.ctl(&["checkpoint", "create", &task, "--name", name, "--leave-running"])?;
             cluster.ctl(&["checkpoint", "restore", name, "--as", &format!("{name}-copy"), "--wait"])?;
             look(cluster, &format!("{name}-copy-0")).context("in the restored checkpoint")?;
+            ensure!(generation(&task)? == first, "a move or taking a checkpoint has changed the generation");
+            cluster.ctl(&["checkpoint", "restore", name, "--wait"])?;
+            let all = BTreeSet::from([first, generation(&task)?, generation(&format!("{name}-copy-0"))?]);
+            ensure!(all.len() == 3, "two restores have made the generations {all:?}");
         }
         Ok(())
     })
@@ -101,6 +108,7 @@ fn locked(cluster: &Cluster, task: &str) -> Result<()> {
             ("touch /file /tmp/file", "touch: /file: Read-only file system"),
             ("grep -E 'CapBnd|NoNewPrivs' /proc/1/status", "CapBnd: 0000000000002000 NoNewPrivs: 1"),
             (PINGS, ""),
+            ("cat /proc/sys/net/ipv4/ping_group_range", "0 65535"),
         ],
     )
 }

@@ -70,7 +70,7 @@ fn second_probe(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["exec", "db-0", "--", "rm", "/tmp/ready"])?;
     becomes(cluster, "db-0", false)?;
     let message = cluster.task("db-0")?.message;
-    ensure!(message == "readiness: `test -e /tmp/ready` exited with code 1", "{message:?}");
+    ensure!(message == "readiness: `test` exited with code 1", "{message:?}");
     cluster.ctl(&["exec", "db-0", "--", "touch", "/tmp/ready"])?;
     becomes(cluster, "db-0", true)?;
     ensure!(cluster.task("db-0")?.restarts == 0, "it was started anew");

@@ -2,6 +2,7 @@
 //! of its own, and a few run at a time; each ends with an audit (every task runs exactly
 //! once, nothing else runs) and a look for anything left on the machine.
 
+mod bounds;
 mod bundle;
 mod carried;
 mod checkpoints;
@@ -18,6 +19,7 @@ mod logs;
 mod migration;
 mod network;
 mod operating;
+mod output;
 mod places;
 mod postcopy;
 mod postgres;

@@ -1,0 +1,84 @@
+//! Decides which containers have written too much to the node's disk. Their volumes don't count: those have sizes.
+
+use std::collections::BTreeMap;
+
+/// The limits of one node, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct Rules {
+    /// What one container may have.
+    pub container_bytes: u64,
+    /// What should stay free.
+    pub reserve_bytes: u64,
+}
+
+/// What one look at the disk has found.
+#[derive(Debug)]
+pub struct Look<Container> {
+    /// The disk's free space.
+    pub free_bytes: u64,
+    /// What each container has written.
+    pub written_bytes: BTreeMap<Container, u64>,
+}
+
+impl Rules {
+    /// Whether so much was written since the last look that the containers should be measured again.
+    pub fn is_worth_a_look(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
+        let step = (self.container_bytes.min(self.reserve_bytes) / 8).max(1 << 20);
+        free_bytes_then.saturating_sub(free_bytes) >= step
+    }
+
+    /// The containers that must end, each with the reason for its user.
+    pub fn offenders<'l, C: Ord>(&self, before: &Look<C>, now: &'l Look<C>) -> Vec<(&'l C, String)> {
+        let reason = |container: &'l C, why: &str| {
+            let mib = now.written_bytes[container].div_ceil(1 << 20);
+            (
+                container,
+                format!(
+                    "killed, because it has written {mib} MiB outside of its volumes, and {why}; give it a volume"
+                ),
+            )
+        };
+        let limit = format!("its node allows {} MiB (`limits.container_files`)", self.container_bytes >> 20);
+        let above = now.written_bytes.iter().filter(|(_, bytes)| **bytes > self.container_bytes);
+        let mut offenders: Vec<_> = above.map(|(container, _)| reason(container, &limit)).collect();
+        if offenders.is_empty() {
+            offenders
+                .extend(self.filling(before, now).map(|one| reason(one, "the node's disk is nearly full")));
+        }
+        offenders
+    }
+
+    /// The large container that grows fastest, if half of the reserve is gone. Nobody is blamed if something else fills the disk.
+    fn filling<'l, C: Ord>(&self, before: &Look<C>, now: &'l Look<C>) -> Option<&'l C> {
+        let grown =
+            |one: &C| now.written_bytes[one].saturating_sub(*before.written_bytes.get(one).unwrap_or(&0));
+        let large = now.written_bytes.keys().filter(|one| now.written_bytes[one] > self.reserve_bytes);
+        let lost = before.free_bytes.saturating_sub(now.free_bytes);
+        let are_cause = lost > 0 && large.clone().map(grown).sum::<u64>() > lost / 2;
+        large.max_by_key(|one| grown(one)).filter(|_| are_cause && now.free_bytes < self.reserve_bytes / 2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_who_takes_too_much_is_ended() {
+        let rules = Rules { container_bytes: 100, reserve_bytes: 10 };
+        let look =
+            |free_bytes, [a, b]: [u64; 2]| Look { free_bytes, written_bytes: [('a', a), ('b', b)].into() };
+        for (case, now, expected) in [
+            ("at the limit", look(40, [100, 20]), ""),
+            ("above the limit", look(39, [101, 20]), "a"),
+            ("one makes room enough", look(0, [101, 59]), "a"),
+            ("the smaller one fills the disk", look(4, [91, 65]), "b"),
+            ("half of the reserve is left", look(5, [90, 65]), ""),
+            ("something else fills the disk", look(0, [91, 21]), ""),
+        ] {
+            let ended: String =
+                rules.offenders(&look(50, [90, 20]), &now).iter().map(|(one, _)| *one).collect();
+            assert_eq!(ended, expected, "{case}");
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Lets processes open only the harmless devices, even if they find the node of another one.
+//!
+//! Making a node stays allowed: a user namespace forbids it anyway, and overlayfs makes its whiteouts that way.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use super::{Cgroup, CgroupError, Controller, Version};
+use crate::devices::NODES;
+use crate::sys::attach_device_program;
+
+// Operations of BPF (RFC 9669).
+const LOAD_WORD: u64 = 0x61;
+const SET: u64 = 0xb7;
+const AND: u64 = 0x57;
+const SKIP_IF_ANY_BIT: u64 = 0x45;
+const SKIP_IF_EQUAL: u64 = 0x15;
+const SKIP_UNLESS_EQUAL: u64 = 0x55;
+const EXIT: u64 = 0x95;
+
+// Bits of `bpf_cgroup_dev_ctx.access_type`.
+const CHARACTER_DEVICE: u32 = 2;
+const READ_OR_WRITE: u32 = 6 << 16;
+
+impl Cgroup {
+    /// Confines this cgroup and all below it. Safe to repeat.
+    ///
+    /// # Errors
+    /// When the kernel can't confine devices.
+    pub fn confine_devices(&self) -> Result<(), CgroupError> {
+        let v2 = self.hierarchies.iter().find(|hierarchy| hierarchy.version == Version::V2);
+        let hierarchy = v2.map_or_else(|| self.needed(Controller::Devices), Ok)?;
+        let confined = match hierarchy.version {
+            Version::V1 => write_rules(&hierarchy.dir),
+            Version::V2 => {
+                File::open(&hierarchy.dir).and_then(|dir| attach_device_program(dir.as_fd(), &program()))
+            }
+        };
+        confined.map_err(|cause| CgroupError::Write { path: hierarchy.dir.clone(), cause })
+    }
+}
+
+/// Major and minor numbers of character devices: those in `/dev`, `ptmx`, and all terminals.
+fn allowed() -> impl Iterator<Item = (u32, Option<u32>)> {
+    NODES.into_iter().map(|(_, major, minor)| (major, Some(minor))).chain([(5, Some(2)), (136, None)])
+}
+
+fn write_rules(dir: &Path) -> io::Result<()> {
+    // The kernel refuses this step once the cgroup has children.
+    if fs::read_to_string(dir.join("devices.list"))?.starts_with('a') {
+        fs::write(dir.join("devices.deny"), "a")?;
+    }
+    let rules = allowed().map(|(major, minor)| {
+        format!("c {major}:{} rw", minor.map_or("*".into(), |minor| minor.to_string()))
+    });
+    rules.chain(["c *:* m".into()]).try_for_each(|rule| fs::write(dir.join("devices.allow"), rule))
+}
+
+/// A program that returns 1 for what is allowed. Register 1 points to the kind of access, the major and the minor number.
+fn program() -> Vec<u64> {
+    let op = |code: u64, register: u64, offset: u64, value: u32| {
+        code | register << 8 | offset << 16 | u64::from(value) << 32
+    };
+    let load = |register: u64, offset| op(LOAD_WORD, register | 1 << 4, offset, 0);
+    let [deny, allow] = [0, 1].map(|verdict| [op(SET, 0, 0, verdict), EXIT]);
+    let mut program = vec![load(2, 0), load(3, 4), load(4, 8), op(SKIP_IF_ANY_BIT, 2, 2, READ_OR_WRITE)];
+    program.extend(allow);
+    program.extend([op(AND, 2, 0, 0xffff), op(SKIP_IF_EQUAL, 2, 2, CHARACTER_DEVICE)]);
+    program.extend(deny);
+    for (major, minor) in allowed() {
+        program.push(op(SKIP_UNLESS_EQUAL, 3, 2 + u64::from(minor.is_some()), major));
+        program.extend(minor.map(|minor| op(SKIP_UNLESS_EQUAL, 4, 2, minor)));
+        program.extend(allow);
+    }
+    program.extend(deny);
+    program
+}

@@ -1,0 +1,114 @@
+//! Measures how much of the disk a container takes with its root file system. The container may change the files meanwhile.
+
+use super::{Member, runtime_id, upper_dir};
+use crate::machine::Machine;
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, open, openat, statat};
+use std::collections::BTreeSet;
+use std::ffi::CString;
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+/// An empty file counts as so many bytes, because a disk can run out of inodes, too.
+const FILE_BYTES_MIN: u64 = 4096;
+/// So many levels of a tree stay open. Deeper directories are found again by `..`, because a tree can have any depth.
+const OPEN_LEVELS: usize = 64;
+const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// The bytes of the container's files, also of deleted ones that it still uses. What vanishes meanwhile is left out.
+pub(crate) fn written_bytes(machine: &Machine, member: &Member) -> u64 {
+    let mut sum = Sum::default();
+    sum.add_tree(&upper_dir(machine, member));
+    let pids = machine.cgroups.instance(&runtime_id(member)).pids().unwrap_or_default();
+    let is_of_root =
+        |file: &PathBuf| rustix::fs::statfs(file).is_ok_and(|fs| fs.f_type == libc::OVERLAYFS_SUPER_MAGIC);
+    let deleted = pids.into_iter().flat_map(deleted_files).filter(is_of_root);
+    deleted
+        .filter_map(|file| rustix::fs::stat(file).ok())
+        .filter(|file| file.st_nlink == 0)
+        .for_each(|file| sum.add(&file));
+    sum.bytes
+}
+
+/// The links in `/proc` to the deleted files that a process has open or mapped.
+fn deleted_files(pid: i32) -> Vec<PathBuf> {
+    let descriptors =
+        fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|fd| fd.path());
+    let open =
+        descriptors.filter(|fd| fd.read_link().is_ok_and(|to| to.to_string_lossy().ends_with(" (deleted)")));
+    let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
+    let mapped = |line: &str| {
+        let (start, end) = line.strip_suffix(" (deleted)")?.split(' ').next()?.split_once('-')?;
+        let [start, end] = [start, end].map(|address| address.trim_start_matches('0'));
+        Some(format!("/proc/{pid}/map_files/{start}-{end}").into())
+    };
+    open.chain(String::from_utf8_lossy(&maps).lines().filter_map(mapped)).collect()
+}
+
+#[derive(Default)]
+struct Sum {
+    bytes: u64,
+    /// The inodes that may be met again.
+    seen: BTreeSet<u64>,
+}
+
+impl Sum {
+    fn add(&mut self, file: &Stat) {
+        if file.st_nlink == 1 || self.seen.insert(file.st_ino) {
+            self.bytes += (file.st_blocks.unsigned_abs() * 512).max(FILE_BYTES_MIN);
+        }
+    }
+
+    /// Follows no link, and stops if a directory was moved so that `..` leads elsewhere.
+    fn add_tree(&mut self, top: &Path) -> Option<()> {
+        let mut dir = open(top, DIRECTORY, Mode::empty()).ok()?;
+        let (mut left, mut above) = (self.add_entries(&dir), Vec::new());
+        loop {
+            if let Some(name) = left.pop() {
+                let Ok(below) = openat(&dir, &name, DIRECTORY, Mode::empty()) else { continue };
+                above.push((left, fstat(&dir).ok()?.st_ino, (above.len() < OPEN_LEVELS).then_some(dir)));
+                (left, dir) = (self.add_entries(&below), below);
+            } else {
+                let (rest, inode, kept) = above.pop()?;
+                let parent = kept.or_else(|| openat(&dir, "..", DIRECTORY, Mode::empty()).ok());
+                (left, dir) =
+                    (rest, parent.filter(|dir| fstat(dir).is_ok_and(|found| found.st_ino == inode))?);
+            }
+        }
+    }
+
+    /// Counts what is in a directory, and returns the names of the directories among it.
+    fn add_entries(&mut self, dir: &OwnedFd) -> Vec<CString> {
+        let entries = Dir::read_from(dir).into_iter().flatten().map_while(Result::ok);
+        let mut directories = Vec::new();
+        for entry in entries.filter(|entry| !matches!(entry.file_name().to_bytes(), b"." | b"..")) {
+            let Ok(file) = statat(dir, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW) else { continue };
+            self.add(&file);
+            if FileType::from_raw_mode(file.st_mode) == FileType::Directory {
+                directories.push(entry.file_name().to_owned());
+            }
+        }
+        directories
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deep_files_count_and_links_and_holes_do_not() {
+        let top = tempfile::tempdir().unwrap();
+        for name in ["a/", "b/"] {
+            let dir = top.path().join(name.repeat(OPEN_LEVELS + 9));
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("file"), vec![1; 1 << 20]).unwrap();
+            fs::hard_link(dir.join("file"), dir.join("again")).unwrap();
+            fs::File::create(dir.join("hole")).unwrap().set_len(1 << 30).unwrap();
+            std::os::unix::fs::symlink("/usr", dir.join("link")).unwrap();
+        }
+        let mut sum = Sum::default();
+        sum.add_tree(top.path());
+        assert_eq!(sum.bytes >> 20, 2);
+    }
+}

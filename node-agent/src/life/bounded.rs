@@ -1,0 +1,117 @@
+//! Keeps containers within the node's bounds.
+//!
+//! The kernel does that for memory and processes. For files it would need quotas, which most file systems are mounted without. So the
+//! agent watches the free space, measures the containers when it shrinks, and kills one that has written too much.
+
+use super::Life;
+use super::companions::KILL_TIMEOUT;
+use super::watch::lost;
+use crate::instance::{Member, live, note_cause, runtime_id, upper_dir, written_bytes};
+use crate::machine::Machine;
+use agent_core::disk::{Look, Rules};
+use agent_core::several::Cause;
+use anyhow::{Result, anyhow, ensure};
+use container_runtime::{Phase, remove_tree};
+use dray_model::ids::InstanceId;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+/// The pause between two looks at the disk's free space.
+const FREE_SPACE_PAUSE: Duration = Duration::from_millis(500);
+/// After this time the containers are measured even if the free space is the same.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
+/// After measuring, the agent rests so many times as long as that took.
+const MEASURE_REST: u32 = 4;
+
+/// One run of a container: its name, and when it was made.
+type Run = (Member, Option<u64>);
+
+/// Runs as long as the agent.
+pub(crate) async fn keep_bounded(life: Life) {
+    let bounds = &life.machine.bounds;
+    let rules = Rules { container_bytes: bounds.container_files_bytes, reserve_bytes: bounds.reserve.bytes };
+    let mut before = Look { free_bytes: 0, written_bytes: [].into() };
+    loop {
+        let began = Instant::now();
+        match enforce(&life, rules, &before).await {
+            Ok(now) => before = now,
+            Err(error) => tracing::warn!("measure the files of containers: {error:#}"),
+        }
+        sleep((began.elapsed() * MEASURE_REST).min(MEASURE_INTERVAL)).await;
+        while began.elapsed() < MEASURE_INTERVAL {
+            sleep(FREE_SPACE_PAUSE).await;
+            let free = bounds.reserve.free_bytes().unwrap_or(before.free_bytes);
+            // Room that has become free must not hide what is written afterwards.
+            before.free_bytes = before.free_bytes.max(free);
+            if rules.is_worth_a_look(before.free_bytes, free) {
+                break;
+            }
+        }
+    }
+}
+
+async fn enforce(life: &Life, rules: Rules, before: &Look<Run>) -> Result<Look<Run>> {
+    let assignment = life.node.assignment();
+    let look = life.machine.blocking(move |machine| {
+        limit_together(machine);
+        let tasks = assignment.tasks.values();
+        let members = tasks.flat_map(|task| {
+            Member::all_of(&InstanceId { task: task.task.clone(), epoch: task.epoch }, task)
+        });
+        let measure = |(member, _)| Some((run_of(machine, &member)?, written_bytes(machine, &member)));
+        Ok(Look {
+            free_bytes: machine.bounds.reserve.free_bytes()?,
+            written_bytes: members.filter_map(measure).collect(),
+        })
+    });
+    let mut now = look.await?;
+    let offenders = rules.offenders(before, &now);
+    let mut freed_bytes = 0;
+    for (run, reason) in offenders {
+        let own = run.clone();
+        match life.make(&run.0.instance, move |machine| evict(machine, &own, reason)).await {
+            Ok(()) => freed_bytes += now.written_bytes[run],
+            Err(error) => {
+                tracing::warn!(instance = %run.0, "end a container that has written too much: {error:#}")
+            }
+        }
+    }
+    now.free_bytes = now.free_bytes.saturating_add(freed_bytes);
+    Ok(now)
+}
+
+/// This is repeated, because systemd resets the limits of a unit's cgroup when it reloads its units.
+fn limit_together(machine: &Machine) {
+    if let Err(error) =
+        machine.cgroups.cgroup().limit_together(machine.bounds.memory_bytes, machine.bounds.pids)
+    {
+        tracing::warn!("limit memory and processes of all containers together: {:#}", anyhow!(error));
+    }
+}
+
+fn run_of(machine: &Machine, member: &Member) -> Option<Run> {
+    Some((member.clone(), machine.runtime.last_state(&runtime_id(member)).ok()??.created_at_ms))
+}
+
+/// Kills a container and removes its files. They would stay for ever if the task isn't started again.
+fn evict(machine: &Machine, run: &Run, reason: String) -> Result<()> {
+    let member = &run.0;
+    if run_of(machine, member).as_ref() != Some(run) {
+        return Ok(());
+    }
+    let (container, state) = live(machine, member)?;
+    if state.phase != Phase::Exited {
+        ensure!(state.phase == Phase::Running && !state.paused, "it is frozen, or being restored");
+        let cause = Cause { container: member.name.clone(), exit: lost(), reason: Some(reason.clone()) };
+        if let Err(error) = note_cause(machine, &member.instance, &cause) {
+            tracing::warn!(instance = %member, "note why the container is killed: {error:#}");
+        }
+        let init = container.init()?;
+        container.kill_all()?;
+        init.map(|init| init.wait(KILL_TIMEOUT)).transpose()?;
+    }
+    tracing::warn!(instance = %member, "remove the files of the container: {reason}");
+    // The shim of a restored container has the files mounted, which would keep them on the disk.
+    container.release()?;
+    Ok(remove_tree(&upper_dir(machine, member))?)
+}

@@ -1,0 +1,47 @@
+//! What tasks and images may take of this machine, so that the machine itself and the agent can go on.
+
+use super::about::{memory_bytes, read};
+use super::config::Config;
+use anyhow::{Context as _, Result, ensure};
+use container_image::{Reserve, UnpackLimits};
+use dray_model::MemoryBytes;
+
+/// The configuration's limits, with defaults that follow from the machine's size.
+#[derive(Debug)]
+pub(crate) struct Bounds {
+    pub(crate) reserve: Reserve,
+    pub(crate) image: UnpackLimits,
+    /// What one container may write outside of its volumes.
+    pub(crate) container_files_bytes: u64,
+    /// The memory of all tasks together.
+    pub(crate) memory_bytes: u64,
+    /// The processes and threads of all tasks together.
+    pub(crate) pids: u64,
+}
+
+impl Bounds {
+    pub(super) fn of(config: &Config) -> Result<Bounds> {
+        let (limits, dir) = (config.limits, config.data_dir.clone());
+        let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
+        let disk =
+            rustix::fs::statvfs(&dir).with_context(|| format!("measure the disk of {}", dir.display()))?;
+        // A tmpfs without a limit reports zero blocks.
+        let disk = if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
+        let memory = memory_bytes(&read("/proc/meminfo")?).context("/proc/meminfo has no MemTotal")?;
+        let memory_reserve = or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
+        ensure!(memory_reserve < memory, "limits.memory_reserve: the machine has only {} MiB", memory >> 20);
+        let pids = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
+        let image = UnpackLimits::default();
+        Ok(Bounds {
+            reserve: Reserve { dir, bytes: or(limits.disk_reserve, (disk / 20).min(4 << 30)) },
+            image: UnpackLimits { max_bytes: or(limits.image, image.max_bytes), ..image },
+            container_files_bytes: or(limits.container_files, disk / 2),
+            memory_bytes: memory - memory_reserve,
+            pids: pids / 4 * 3,
+        })
+    }
+}
+
+fn number(path: &str) -> Result<u64> {
+    read(path)?.trim().parse().with_context(|| format!("understand {path}"))
+}

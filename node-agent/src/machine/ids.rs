@@ -1,0 +1,72 @@
+//! Which of the node's user ids belong to containers. Each address of the cluster has a range, and the first begins at `first_id`.
+//!
+//! Images, volumes and what containers write have plain ids on the disk. So `first_id` can change whenever no container runs.
+
+use super::config::Config;
+use anyhow::{Context as _, Result, ensure};
+use container_runtime::replace_file;
+use dray_model::ClusterCidr;
+use dray_model::address::ID_RANGE;
+use std::fs;
+use std::ops::Range;
+
+/// Refuses another `first_id` than the node's containers have: a new container could get the ids of one of them.
+pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
+    let record = config.run_dir.join("first-id");
+    let before = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok()).unwrap_or(ID_RANGE);
+    if before == config.first_id {
+        return Ok(());
+    }
+    ensure!(
+        fs::read_dir(config.run_dir.join("containers"))?.next().is_none(),
+        "first_id: this node has containers with ids from {before}; set it back and drain the node, or reboot it"
+    );
+    replace_file(&record, config.first_id.to_string().as_bytes())
+        .with_context(|| format!("write {}", record.display()))
+}
+
+/// Checks that there are enough ids for a cluster. Warns of users of this machine who have some of the same.
+pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
+    let ids = all(first_id, cidr)?;
+    for file in ["/etc/subuid", "/etc/subgid"] {
+        for user in sharing(&fs::read_to_string(file).unwrap_or_default(), &ids) {
+            tracing::warn!(
+                "{file} gives {user} ids of containers, so {user} can act as their users: remove the line, or set `first_id`"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn all(first_id: u32, cidr: ClusterCidr) -> Result<Range<u64>> {
+    let end = first_id.checked_add(cidr.hosts() * ID_RANGE).with_context(|| {
+        format!("first_id: there are too few ids from {first_id} on for the addresses of {cidr}; lower it")
+    })?;
+    Ok(first_id.into()..end.into())
+}
+
+/// The users in a list of subordinate ids (subuid(5)) who have some of these ids.
+fn sharing<'l>(list: &'l str, ids: &Range<u64>) -> Vec<&'l str> {
+    let shares = |line: &'l str| {
+        let (user, range) = line.split_once(':')?;
+        let (first, count) = range.split_once(':')?;
+        let (first, count): (u64, u64) = (first.parse().ok()?, count.parse().ok()?);
+        (first < ids.end && ids.start < first.saturating_add(count)).then_some(user)
+    };
+    list.lines().filter_map(shares).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_who_have_ids_of_containers_are_found() {
+        let list = "ann:100000:65536\n# remark\nbelow:1073741823:1\nwithin:1073741823:2\n";
+        let users =
+            |first_id, cidr: &str| all(first_id, cidr.parse().unwrap()).map(|ids| sharing(list, &ids)).ok();
+        assert_eq!(users(ID_RANGE, "10.88.0.0/16"), Some(vec!["ann", "below", "within"]));
+        assert_eq!(users(1 << 30, "10.88.0.0/18"), Some(vec!["within"]));
+        assert_eq!(users(1 << 30, "10.88.0.0/16"), None);
+    }
+}

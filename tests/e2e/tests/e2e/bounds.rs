@@ -1,0 +1,53 @@
+//! Neither tasks nor images take all of a node.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with_disks};
+use dray_e2e::manifest::shell;
+use dray_e2e::wait;
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(90);
+
+#[test]
+fn a_node_keeps_room_for_itself() -> Result<()> {
+    with_disks("bounds", Size { schedulers: 1, nodes: 2 }, 128, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&shell("calm", 1, "exec sleep 9999"))?;
+        let home = cluster.running("calm-0")?.node;
+        for script in [
+            "fallocate -l 70M /file",
+            "exec 3>/file; rm /file; fallocate -l 70M /dev/fd/3",
+            "cat /dev/zero >/file",
+        ] {
+            writer_is_ended(cluster, script).context(script)?;
+        }
+        ensure!(cluster.running("calm-0")?.restarts == 0, "another task was ended");
+
+        let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
+        cluster.moved("calm-0", &away)?;
+        cluster.configure(&home, "[limits]\ndisk_reserve = \"127Mi\"\n")?;
+        wait::settled("the move to be refused", SOON, || {
+            let said = format!("{:?}", cluster.moved("calm-0", &home));
+            ensure!(said.contains("of disk"), "{said}");
+            Ok(())
+        })
+    })
+}
+
+/// The task moves first, because the shim of a restored container has its files mounted.
+fn writer_is_ended(cluster: &Cluster, script: &str) -> Result<()> {
+    let manifest = shell("greedy", 1, &format!("until [ -e /go ]; do sleep 0.1; done; {script}; sleep 9999"));
+    // These disks are in memory.
+    cluster.apply(&manifest.replace("restart: {", "restart: { mode: never,").replace("64Mi", "256Mi"))?;
+    cluster.running("greedy-0")?;
+    cluster.ctl(&["migrate", "greedy-0", "--wait"])?;
+    let _ended = cluster.ctl(&["exec", "greedy-0", "touch", "/go"]);
+    wait::settled("the task to be ended, and its room to be free", SOON, || {
+        let task = cluster.task("greedy-0")?;
+        ensure!(task.message.contains("outside of its volumes, and its node allows 64 MiB"), "{task:?}");
+        let disk = rustix::fs::statvfs(cluster.data_dir(&task.node)?)?;
+        ensure!(disk.f_bavail > disk.f_blocks / 2, "{} blocks are free", disk.f_bavail);
+        Ok(())
+    })?;
+    cluster.ctl(&["delete", "workload", "greedy", "--wait"]).map(drop)
+}

@@ -1,0 +1,94 @@
+//! What a task or a command prints comes out as it was printed.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::manifest::shell;
+use dray_e2e::wait;
+use std::io::{Read, Write};
+use std::process::Stdio;
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// A line of 6 MB that waits for its end, bytes that are no text, sequences for a terminal, and no last line break.
+const PRINTER: &str = r"echo step; echo ERROR >&2; sleep 1; printf x; yes ü | head -n 3000000 | tr -d '\n'; touch /begun
+    until [ -e /go ]; do sleep 0.1; done; printf '\377\000\n\033[31mred\033]0;title\007'";
+
+#[test]
+fn logs_and_exec_bring_every_byte() -> Result<()> {
+    with("output", Size { schedulers: 1, nodes: 2 }, |cluster| {
+        cluster.import("busybox")?;
+        bytes_of_a_log(cluster)?;
+        log_between_restarts(cluster)?;
+        cluster.apply(&shell("box", 1, "exec sleep 9999").replace("pids: 32", "pids: 200"))?;
+        let node = cluster.running("box-0")?.node;
+        execs_hold_no_threads(cluster, &node)?;
+        exec_with_something_left(cluster)?;
+        cluster.ctl(&["migrate", "box-0", "--wait"]).map(drop)
+    })
+}
+
+fn bytes_of_a_log(cluster: &Cluster) -> Result<()> {
+    cluster.apply(&shell("say", 1, PRINTER).replace("restart: {", "restart: { mode: never,"))?;
+    wait::settled("the long line", SOON, || cluster.ctl(&["exec", "say-0", "ls", "/begun"]).map(drop))?;
+    cluster.ctl(&["migrate", "say-0", "--wait"])?;
+    // The task may end before the command has.
+    let _ended = cluster.ctl(&["exec", "say-0", "touch", "/go"]);
+    let long = [b"x", "ü".repeat(3_000_000).as_bytes(), b"\xff\0\n"].concat();
+    let last = &b"\x1b[31mred\x1b]0;title\x07"[..];
+    let all = cluster.ctl_output(&["logs", "-f", "say-0"], b"")?;
+    ensure!(all.stderr == b"ERROR\n", "{}", all.stderr.escape_ascii());
+    ensure!(all.stdout == [b"step\n", &long[..], last].concat(), "the log has other bytes");
+    let tail = cluster.ctl_output(&["logs", "-l", "app=say", "--tail", "2"], b"")?;
+    ensure!(
+        tail.stdout == [b"[say-0] ", &long[..], b"[say-0] ", last, b"\n"].concat(),
+        "the tail has other bytes"
+    );
+
+    let terminal = nix::pty::openpty(None, None)?;
+    cluster.command(&["logs", "say-0", "--tail", "1"])?.stdout(terminal.slave).output()?;
+    rustix::io::ioctl_fionbio(&terminal.master, true)?;
+    let mut shown = Vec::new();
+    // A terminal has an error instead of an end.
+    let _end = std::fs::File::from(terminal.master).read_to_end(&mut shown);
+    ensure!(shown == b"\x1b[31mred\\x1b]0;title\\x07\x1b[0m\r\n", "{}", shown.escape_ascii());
+    cluster.ctl(&["delete", "workload", "say", "--wait"]).map(drop)
+}
+
+fn log_between_restarts(cluster: &Cluster) -> Result<()> {
+    cluster.apply(&shell("loop", 1, "echo again; exit 1").replace("backoffMax: 2s", "backoffMax: 200ms"))?;
+    wait::settled("a restart", SOON, || cluster.ctl(&["logs", "loop-0", "--previous"]).map(drop))?;
+    for _ in 0..50 {
+        cluster.ctl(&["logs", "loop-0"])?;
+        cluster.ctl(&["logs", "loop-0", "--previous"])?;
+    }
+    cluster.ctl(&["delete", "workload", "loop", "--wait"]).map(drop)
+}
+
+fn execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
+    let threads = || anyhow::Ok(std::fs::read_dir(format!("/proc/{}/task", cluster.pid(node)?))?.count());
+    let (before, mut execs) = (threads()?, Vec::new());
+    for _ in 0..30 {
+        let mut exec = cluster.command(&["exec", "-i", "box-0", "cat"])?.stdin(Stdio::piped()).spawn()?;
+        exec.stdin.as_mut().context("a pipe was asked for")?.write_all(b"x")?;
+        exec.stdout.as_mut().context("a pipe was asked for")?.read_exact(&mut [0])?;
+        execs.push(exec);
+    }
+    let with_execs = threads()?;
+    ensure!(with_execs < before + execs.len(), "the agent had {before} threads, and has {with_execs}");
+    execs.iter_mut().try_for_each(|exec| Ok(exec.wait().map(drop)?))
+}
+
+fn exec_with_something_left(cluster: &Cluster) -> Result<()> {
+    for left in ["sleep 300", "yes >&2"] {
+        let script = format!("{left} & head -c 3000000 /dev/zero; exit 7");
+        let output = cluster.ctl_output(&["exec", "box-0", "--", "sh", "-c", &script], b"")?;
+        let got = (output.status.code(), output.stdout.len());
+        ensure!(got == (Some(7), 3_000_000), "with `{left}`: {got:?}");
+    }
+    ensure!(
+        cluster.ctl(&["exec", "box-0", "ps"])?.contains("sleep 300"),
+        "exec has waited for it, or killed it"
+    );
+    Ok(())
+}
