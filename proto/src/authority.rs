@@ -228,8 +228,10 @@ fn read(file: &Path) -> Result<String, AuthorityError> {
 fn write(file: &Path, text: &[u8], mode: u32) -> Result<(), AuthorityError> {
     let fresh = file.with_extension("new");
     let written = || -> std::io::Result<()> {
+        // A file that is there may be a link, or another user's. If it can't be removed, the next step fails.
+        let _ = fs::remove_file(&fresh);
         let mut options = fs::OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(mode);
+        options.write(true).create_new(true).mode(mode);
         let mut open = options.open(&fresh)?;
         open.write_all(text)?;
         open.sync_data()?;
@@ -283,5 +285,15 @@ mod tests {
         again.ensure_issued(&node("a"), &at("a")).unwrap();
         assert_eq!(fs::read(at("a/cert.pem")).unwrap(), before);
         assert!(matches!(Authority::load(&at("none")), Err(AuthorityError::Absent(_))));
+    }
+
+    #[test]
+    fn a_key_is_not_written_to_a_file_that_somebody_has_put_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let [key, trap, theirs] = ["key.pem", "key.new", "theirs"].map(|name| dir.path().join(name));
+        fs::write(&theirs, "").unwrap();
+        std::os::unix::fs::symlink(&theirs, trap).unwrap();
+        write(&key, b"secret", 0o600).unwrap();
+        assert_eq!([read(&key).unwrap(), read(&theirs).unwrap()], ["secret", ""]);
     }
 }
