@@ -6,6 +6,11 @@ use crate::object::{Kind, Object};
 use comfy_table::{ContentArrangement, Table, presets};
 use dray_proto::v1 as wire;
 
+/// A line break in a cell would break the row, and other control characters would control the terminal.
+fn flat(cell: impl AsRef<str>) -> String {
+    printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "), "")
+}
+
 /// Makes a table. Without titles it has no heading.
 pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
@@ -13,9 +18,6 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     if !heading.is_empty() {
         table.set_header(heading.to_vec());
     }
-    // A line break in a cell would break the row, and other control characters would
-    // control the terminal.
-    let flat = |cell: &String| printable(&cell.replace(['\n', '\r', '\t'], " "), "");
     table.add_rows(rows.iter().map(|row| row.iter().map(flat).collect::<Vec<_>>()));
     table.discover_columns();
     for column in table.column_iter_mut() {
@@ -52,11 +54,8 @@ pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<St
 /// Makes one more row for a table with these widths.
 pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     let width = |i| widths.get(i).copied().unwrap_or_default();
-    let cells = cells
-        .iter()
-        .map(|cell| cell.replace(char::is_control, " "))
-        .enumerate()
-        .map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
+    let cells =
+        cells.iter().map(flat).enumerate().map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
     cells.collect::<String>().trim_end().to_owned()
 }
 
