@@ -16,34 +16,32 @@
 //! CRIU itself starts in a cgroup namespace whose root is the container's cgroup, and the container inherits that
 //! namespace. But CRIU stays in the caller's cgroups, so that the container's limits and freezer don't concern it.
 
+mod run;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::prctl::set_child_subreaper;
-use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
-use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::criu::image::{ImageError, forget_parent_death};
 use crate::criu::jail::{self, open_alone};
-use crate::criu::join::Joining;
 use crate::criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
-use crate::criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
-use crate::criu::{Criu, QuickBreakpoints, QuickMoves, Session};
-use crate::dump::{LogLevel, PATIENCE, refusal};
-use crate::freezer::Freezer;
+use crate::criu::session::{Answer, Notification, Place, SessionError};
+use crate::criu::{Criu, QuickBreakpoints, Session};
+use crate::dump::LogLevel;
 use crate::guard::{self, Grant, GuardError, Tightened};
 use crate::inject::{InjectError, visit};
-use crate::locks::{self, HeldLock, LockError};
+use crate::locks::{self, LockError};
 use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::terminals;
-use crate::verify::{self, Expected, Reading, Verify, VerifyError};
+use crate::verify::{self, Verify, VerifyError};
+use run::{Checkpoint, Run};
 
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "restore.log";
@@ -244,7 +242,8 @@ impl Prepared {
     /// Restores the container. The call returns when the container runs.
     ///
     /// `hook` is called at every event at which CRIU waits, and may take as long as it needs. It may refuse,
-    /// which ends the restore. Nothing of the container runs before `post-resume` is answered. Before `setup-namespaces` the init is put into the container's cgroups.
+    /// which ends the restore. Nothing of the container runs before `post-resume` is answered.
+    /// Before `setup-namespaces` the init is put into the container's cgroups.
     ///
     /// The restored init gets no signal when its parent dies, even if it had asked for one. [`die_with_parent`] asks for it
     /// again.
@@ -266,48 +265,11 @@ impl Prepared {
         inherited.extend(self.pids.take());
         let request = request(&self.spec, inherited, images.as_fd(), logs.as_fd());
         let log = self.spec.logs.join(LOG);
-        let mut run = Run {
-            spec: &self.spec,
-            reading: Some(Reading::begin(&self.spec.images)),
-            expected: None,
-            tightened: &tightened,
-            finding: None,
-            is_released: false,
-            locks: &locks,
-            criu: self.pid().cast_signed(),
-            joins: self.main.zip(self.spec.shares),
-            joining: None,
-            terminals: terminals::Restoring::of(manifest.terminals),
-            moves: Some(QuickMoves::begin(&self.spec.cgroups)),
-            hook,
-            init: None,
-            since: Instant::now(),
-            phases: RestorePhases::default(),
-        };
+        let checkpoint =
+            Checkpoint { locks, terminals: terminals::Restoring::of(manifest.terminals), tightened };
+        let mut run = Run::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main), hook);
         let result = self.session.run(&request, &log, &mut |notification| run.answer(notification));
-        let last = run.lap();
-        run.phases.resume += last;
-        let (init, phases) = (run.init, run.phases);
-        match result {
-            Ok(response) => {
-                let init = response.restore.map_or(-1, |restore| restore.pid);
-                Ok(Restored { init, phases, tightened })
-            }
-            Err(_) if run.is_released => Ok(Restored { init: init.unwrap_or(-1), phases, tightened }),
-            Err(cause) => {
-                run.kill_all();
-                kill_orphan(&cause, init);
-                if let (SessionError::Gone { .. }, Some(failure)) =
-                    (&cause, run.joining.and_then(Joining::failure))
-                {
-                    return Err(RestoreError::Join(failure));
-                }
-                Err(run.finding.map_or(
-                    RestoreError::Criu { images: self.spec.images.clone(), cause },
-                    RestoreError::Verify,
-                ))
-            }
-        }
+        run.end(result.map(drop))
     }
 }
 
@@ -319,17 +281,6 @@ impl Prepared {
 pub fn die_with_parent(init: i32) -> Result<(), InjectError> {
     let signal = [libc::PR_SET_PDEATHSIG, libc::SIGKILL].map(|number| u64::from(number.unsigned_abs()));
     visit(init, |visit| visit.call(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop))
-}
-
-/// Kills the init that a killed CRIU has left behind. It is a child of ours then and would wait for ever. If CRIU lived
-/// long enough to reap it, its process id may belong to another process.
-fn kill_orphan(cause: &SessionError, init: Option<i32>) {
-    let (SessionError::Gone { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else { return };
-    let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-    if waitid(Id::Pid(init), look).is_ok() {
-        // The init may have died together with CRIU, which is fine.
-        let _gone = kill(init, Signal::SIGKILL);
-    }
 }
 
 /// Tells CRIU which descriptor replaces which pipe. If two streams are one pipe, CRIU wants to hear of it once.
@@ -378,163 +329,4 @@ fn request(
 
 fn open(dir: &Path) -> Result<fs::File, RestoreError> {
     fs::File::open(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause })
-}
-
-/// The state of one restore.
-struct Run<'a> {
-    spec: &'a RestoreSpec,
-    reading: Option<Reading>,
-    expected: Option<Expected>,
-    tightened: &'a BTreeSet<Tightened>,
-    /// Why the verification has failed.
-    finding: Option<VerifyError>,
-    /// Whether the container has been thawed. It doesn't need CRIU any more then.
-    is_released: bool,
-    /// The file locks that the container's processes held when they were dumped.
-    locks: &'a [HeldLock],
-    criu: i32,
-    /// The init of the task's main container, and what is shared with it.
-    joins: Option<(i32, Shares)>,
-    joining: Option<Joining>,
-    terminals: terminals::Restoring,
-    /// Makes moves between cgroups quick until the init is in its cgroups. Later hooks may fork, and need a process without
-    /// other threads.
-    moves: Option<QuickMoves>,
-    hook: &'a mut dyn FnMut(Notification) -> Answer,
-    init: Option<i32>,
-    since: Instant,
-    phases: RestorePhases,
-}
-
-impl Run<'_> {
-    fn answer(&mut self, notification: Notification) -> Answer {
-        let worked = self.lap();
-        self.init = notification.pid.or(self.init);
-        self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
-        self.terminals
-            .on(&notification.event, self.init, &self.spec.cgroups)
-            .map_err(|error| refusal(&error))?;
-        match notification.event {
-            Event::SetupNamespaces => {
-                self.phases.restore += worked;
-                self.enter_cgroups()?;
-                let answer = (self.hook)(notification);
-                self.phases.network = self.lap();
-                answer
-            }
-            Event::PostRestore => {
-                self.give_locks_back()?;
-                self.expect()?;
-                self.phases.restore += worked;
-                let gave_back = self.lap();
-                self.phases.restore += gave_back;
-                let answer = (self.hook)(notification);
-                self.phases.held = self.lap();
-                answer
-            }
-            Event::PreDump
-            | Event::QueryExtFiles
-            | Event::PostDump
-            | Event::PreRestore
-            | Event::PostSetupNamespaces
-            | Event::OrphanPtsMaster
-            | Event::Other(_) => {
-                self.phases.restore += worked;
-                (self.hook)(notification)
-            }
-            Event::PreResume => {
-                self.phases.restore += worked;
-                (self.hook)(notification).and_then(|()| self.freeze()).inspect_err(|_| self.kill_with_criu())
-            }
-            Event::PostResume => {
-                self.phases.restore += worked;
-                let answer = self.verify().and_then(|()| (self.hook)(notification));
-                let held = self.lap();
-                self.phases.held += held;
-                answer.and_then(|()| self.release())
-            }
-        }
-    }
-
-    fn freezer(&self) -> Result<Freezer, Refused> {
-        let found =
-            self.spec.cgroups.iter().filter_map(|dir| Freezer::at(dir).ok()).min_by_key(Freezer::is_unified);
-        found.ok_or_else(|| Refused::because("the container's cgroups have no freezer"))
-    }
-
-    fn init(&self) -> Result<i32, Refused> {
-        self.init.ok_or_else(|| Refused::because("CRIU did not name the restored init"))
-    }
-
-    /// Finds out what the container must have.
-    fn expect(&mut self) -> Answer {
-        let (init, freezer) = (self.init()?, self.freezer()?);
-        let expected = self.reading.take().map(|reading| reading.end(init, &freezer, self.spec.verify));
-        self.expected = expected.transpose().map_err(|error| refusal(&error))?;
-        Ok(())
-    }
-
-    fn freeze(&self) -> Answer {
-        self.freezer()?.freeze(PATIENCE).map_err(|error| refusal(&error))
-    }
-
-    fn verify(&mut self) -> Answer {
-        let expected =
-            self.expected.as_ref().ok_or_else(|| Refused::because("CRIU has left out post-restore"))?;
-        expected
-            .verify(&self.spec.cgroups, &self.spec.images, self.tightened)
-            .map_err(|error| refusal(self.finding.insert(error)))
-    }
-
-    fn release(&mut self) -> Answer {
-        self.freezer()?.thaw().map_err(|error| refusal(&error))?;
-        self.is_released = true;
-        Ok(())
-    }
-
-    /// After `post-restore` CRIU doesn't kill the container when it is refused. If this fails, the container stays frozen.
-    fn kill_all(&self) {
-        let _frozen = self.freezer().map(|freezer| freezer.kill_all());
-    }
-
-    /// At `pre-resume` CRIU goes on whatever it is told, and would wait for ever for processes that were killed.
-    fn kill_with_criu(&self) {
-        self.kill_all();
-        let _ended = kill(Pid::from_raw(self.criu), Signal::SIGKILL);
-    }
-
-    /// Brings the init into the namespaces that it shares with another container.
-    fn join(&mut self, event: &Event) -> io::Result<()> {
-        let Some((main, shares)) = self.joins else { return Ok(()) };
-        if *event == Event::PreRestore {
-            self.joining = Some(Joining::begin(self.criu, main, shares)?);
-        }
-        self.joining.take_if(|_| *event == Event::SetupNamespaces).map_or(Ok(()), Joining::end)
-    }
-
-    /// Has the processes take the file locks that CRIU has lost. None of them has run yet, and CRIU closes no file of
-    /// theirs any more.
-    fn give_locks_back(&self) -> Answer {
-        if self.locks.is_empty() {
-            return Ok(());
-        }
-        locks::give_back(self.locks, &self.freezer()?).map_err(|error| refusal(&error))
-    }
-
-    /// Puts the init into the container's cgroups. It has no children yet: they will be born there.
-    fn enter_cgroups(&mut self) -> Answer {
-        let init = self.init()?;
-        let entered = self.spec.cgroups.iter().try_for_each(|dir| {
-            let door = dir.join("cgroup.procs");
-            fs::write(&door, init.to_string())
-                .map_err(|cause| refusal(&RestoreError::Open { path: door, cause }))
-        });
-        self.moves = None;
-        entered
-    }
-
-    fn lap(&mut self) -> Duration {
-        let now = Instant::now();
-        now.duration_since(std::mem::replace(&mut self.since, now))
-    }
 }

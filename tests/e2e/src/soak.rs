@@ -114,6 +114,9 @@ fn move_once(cluster: &Cluster, programs: &mut Programs, step: &Step, tally: &mu
         .go_on(cluster, step.fault)
         .with_context(|| format!("{name} {}: {}", migration.phase, migration.failure))?;
     cluster.audit()?;
+    let changing =
+        cluster.migrations()?.into_iter().find(|other| other.failure.contains("would change the task"));
+    ensure!(changing.is_none(), "the comparison has found a difference: {changing:?}");
     let after = cluster.task(&step.task)?;
     let drained = step.fault.moves_others();
     let there = if migration.phase == "cleaned" { &target } else { &source };

@@ -9,8 +9,10 @@
 //! Both looks ask the kernel, and never CRIU or its images. [`Row`] lists what is compared.
 //!
 //! A snapshot is another node's word. So `carry` does nothing for it that the container couldn't do itself.
+//! `confined` checks the restored container against this node's own grant, whatever the snapshot says.
 
 mod carry;
+mod confined;
 mod container;
 mod look;
 mod multicast;
@@ -22,7 +24,7 @@ mod table;
 use std::collections::BTreeSet;
 use std::io;
 use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 use serde::{Deserialize, Serialize};
@@ -31,7 +33,9 @@ use thiserror::Error;
 use crate::freezer::Freezer;
 use crate::guard::Tightened;
 use crate::manifest::StdioPipes;
+use crate::restore::RestoreSpec;
 use container::{Container, Side};
+pub(crate) use snapshot::FILE as SNAPSHOT_FILE;
 use snapshot::{Difference, Snapshot};
 pub use table::{Row, markdown};
 
@@ -63,6 +67,9 @@ pub enum VerifyError {
     /// Something that CRIU has lost can't be given back, and the container must not run without it.
     #[error("give the container back what CRIU doesn't carry")]
     Carry(#[source] io::Error),
+    /// The restored container has more than this node grants.
+    #[error("the restored task is outside of its sandbox: {0}")]
+    Unconfined(String),
     /// The restored container differs from the frozen one.
     #[error("the move would change the task: {0}")]
     Changed(String),
@@ -92,11 +99,10 @@ impl Noting {
     }
 }
 
-/// The target's half: what the frozen container had, and how strictly the restored one is held to it.
+/// The target's half: what the frozen container had, and the restored container.
 pub(crate) struct Expected {
     /// Empty if an earlier version of Dray has dumped the container.
     had: Snapshot,
-    verify: Verify,
     container: Container,
 }
 
@@ -118,24 +124,28 @@ impl Reading {
         if verify != Verify::WithoutCarrying {
             peers::listen_again(&had, &container).map_err(VerifyError::Carry)?;
         }
-        Ok(Expected { had, verify, container })
+        Ok(Expected { had, container })
     }
 }
 
 impl Expected {
-    /// Carries and compares. CRIU must be done with the container, which must be frozen. `scratch` is a directory for a
-    /// temporary file.
+    /// Checks the sandbox, carries, and compares. CRIU must be done with the container, which must be frozen.
     pub(crate) fn verify(
         &self,
-        cgroups: &[PathBuf],
-        scratch: &Path,
+        spec: &RestoreSpec,
         tightened: &BTreeSet<Tightened>,
     ) -> Result<(), VerifyError> {
-        let Self { had, verify, container } = self;
+        let (Self { had, container }, RestoreSpec { verify, cgroups, images, .. }) = (self, spec);
+        if let Some(grant) = &spec.grant
+            && let Some(excess) =
+                confined::excess(container, grant, &spec.mounts).map_err(VerifyError::Look)?
+        {
+            return Err(VerifyError::Unconfined(excess));
+        }
         let mut failures = carry::Failures::new();
         if *verify != Verify::WithoutCarrying {
             peers::answer_as_before(had, container, cgroups).map_err(VerifyError::Carry)?;
-            failures = carry::give_back(had, container, scratch).map_err(VerifyError::Carry)?;
+            failures = carry::give_back(had, container, images).map_err(VerifyError::Carry)?;
         }
         if *verify == Verify::Security || had.is_empty() {
             return Ok(());

@@ -64,7 +64,8 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
         );
 
         for row in Row::all() {
-            let moved = cluster.migration_over(&damaged_move(cluster, &away, row)?)?;
+            let moved =
+                cluster.migration_over(&damaged_move(cluster, &away, Point::TargetReceived, damage(row))?)?;
             let named =
                 moved.failure.split_once("the move would change the task: ").map_or("", |said| said.1);
             ensure!(named.contains(&row.to_string()), "{row:?}: {moved:?}");
@@ -84,7 +85,16 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
         ensure!(said(cluster, "inotify: ")? == ["(-1, 16384)"], "the unread event must become an overflow");
 
         cluster.configure(&away, "[migration]\nverify = \"security\"\n")?;
-        let moved = cluster.migration_over(&damaged_move(cluster, &away, Row::Names)?)?;
+        // The guard has seen the images by now, and CRIU hasn't read this one yet. Process 2 gets `CAP_SYS_ADMIN`.
+        let forgery = vec![("core-2.", varint(0x8004_05fb), varint(0x8024_05fb))];
+        let forged = cluster.migration_over(&damaged_move(cluster, &away, Point::TargetJoining, forgery)?)?;
+        ensure!(forged.failure.contains("outside of its sandbox: process 2 has capabilities"), "{forged:?}");
+        let moved = cluster.migration_over(&damaged_move(
+            cluster,
+            &away,
+            Point::TargetReceived,
+            damage(Row::Names),
+        )?)?;
         ensure!(
             cluster.running(TASK)?.node == away && next_report(cluster)? == had,
             "turned down: {moved:?}"
@@ -93,14 +103,14 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
     })
 }
 
-/// Begins a move in which a row goes wrong. Returns the migration's name.
-fn damaged_move(cluster: &Cluster, target: &str, row: Row) -> Result<String> {
-    let damage = damage(row);
+/// Begins a move, and damages its images when the target has come to `point`. Without any damage, the target carries nothing of
+/// what CRIU loses. Returns the migration's name.
+fn damaged_move(cluster: &Cluster, target: &str, point: Point, damage: Vec<Damage>) -> Result<String> {
     let _idle = damage
         .is_empty()
         .then(|| cluster.failpoint(target, Point::TargetCarrying, Action::Fail))
         .transpose()?;
-    let pause = cluster.failpoint(target, Point::TargetReceived, Action::Pause)?;
+    let pause = cluster.failpoint(target, point, Action::Pause)?;
     let migration = cluster.migrate(TASK, target)?;
     pause.reached()?;
     let dumps = fs::read_dir(format!("/proc/{}/root/run/dray/checkpoints", cluster.pid(target)?))?;
@@ -113,7 +123,7 @@ fn damaged_move(cluster: &Cluster, target: &str, row: Row) -> Result<String> {
             .context(name)?;
         let mut bytes = fs::read(image.path())?;
         let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&from)).collect();
-        ensure!(!places.is_empty(), "{name} has nothing to damage for {row:?}");
+        ensure!(!places.is_empty(), "{name} has nothing to damage: {from:x?}");
         places.into_iter().for_each(|at| bytes[at..at + from.len()].copy_from_slice(&to));
         fs::write(image.path(), bytes)?;
     }

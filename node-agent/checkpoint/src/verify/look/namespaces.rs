@@ -7,6 +7,7 @@ use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fstatfs, open, openat2};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
 use crate::verify::Row;
+use crate::verify::confined::mounts;
 use crate::verify::container::{Container, ProcDir, on_own_thread, pidfd};
 use crate::verify::snapshot::{Snapshot, Subject, words};
 
@@ -50,10 +51,8 @@ pub(super) fn note(container: &Container, into: &mut Snapshot) -> io::Result<()>
     })
 }
 
-/// The fifth field of each line is the mount point, and the sixth has its options (proc_pid_mountinfo(5)).
 fn note_mounts(mountinfo: &str, into: &mut Snapshot) {
-    for mut fields in mountinfo.lines().map(|line| line.split(' ').skip(4)) {
-        let (Some(point), Some(options)) = (fields.next(), fields.next()) else { continue };
+    for (point, options) in mounts(mountinfo) {
         let flags = words(options.split(',').filter(|option| MOUNT_FLAGS.contains(option)));
         into.note(Row::Namespaces, Subject::Container, format_args!("the mount at {point}"), flags);
     }

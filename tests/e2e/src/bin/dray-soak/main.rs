@@ -38,10 +38,12 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> Result<()> {
-    interrupt::takes_down("soak")?;
+    // Soaks with different seeds may run at the same time.
+    let name: &str = format!("soak-{}", arguments.first).leak();
+    interrupt::takes_down(name)?;
     let keep = arguments.keep.clone().unwrap_or_else(|| repository().join("target/soak"));
     std::fs::create_dir_all(&keep).with_context(|| keep.display().to_string())?;
-    let soak = Soak { name: "soak", first: arguments.first, moves: arguments.moves, keep: keep.clone() };
+    let soak = Soak { name, first: arguments.first, moves: arguments.moves, keep: keep.clone() };
     let terminal = std::io::stderr().is_terminal();
     let tally = soak.run(&mut |tally| progress(tally, arguments.moves, terminal))?;
     println!("\n{}\n{}", tally.table(), tally.line());
