@@ -9,7 +9,8 @@
 //!
 //! Each round sends what the round before has left behind, so what is left
 //! shrinks by the factor `dirty rate / bandwidth`. When it doesn't shrink, the
-//! task is slowed down in steps. Once the time for copying is over, the answer
+//! task is slowed down in steps. If the last step doesn't help, a move that may
+//! be called off is called off soon. Once the time for copying is over, the answer
 //! is one of those that end it, whatever was measured.
 //!
 //! What is left is counted in time: how long sending it would take while the
@@ -36,6 +37,9 @@ const POLISH_ROUNDS_MAX: u32 = 4;
 const SHRINK_PERCENT: u32 = 85;
 /// CPU time that a task may have, in permille of what it used, step by step.
 const LADDER: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
+/// For how long, and for how many rounds, the last step of the ladder may bring no progress before the move is called off.
+const STUCK_TIME: Duration = Duration::from_secs(10);
+const STUCK_ROUNDS: u32 = 3;
 /// Bytes per second assumed until something was measured: 1 Gbit/s.
 pub const BANDWIDTH_ASSUMED: u64 = 125_000_000;
 /// What a freeze costs besides sending memory, until one was seen.
@@ -118,6 +122,15 @@ pub struct Converge {
     steps: usize,
     /// Since when it has been there, or since when what is left doesn't shrink.
     stepped: Option<Duration>,
+    progress: Option<Progress>,
+}
+
+/// The last time that what is left has shrunk at the last step of the ladder.
+#[derive(Debug, Clone, Copy)]
+struct Progress {
+    left: Duration,
+    at: Duration,
+    rounds_since: u32,
 }
 
 impl Converge {
@@ -125,7 +138,7 @@ impl Converge {
     /// measured, if there was one.
     pub fn new(rules: Rules, bandwidth: Option<u64>) -> Converge {
         let speeds = Speeds::new(bandwidth.unwrap_or(BANDWIDTH_ASSUMED));
-        Converge { rules, speeds, before: None, polished: 0, steps: 0, stepped: None }
+        Converge { rules, speeds, before: None, polished: 0, steps: 0, stepped: None, progress: None }
     }
 
     /// Bytes per second, as far as is known by now.
@@ -170,6 +183,7 @@ impl Converge {
         let estimate = self.estimate(measured);
         let converged = !self.rules.rounds || self.fits(&estimate) || self.went_once();
         let (verdict, reason) = self.decide(measured, leave, &estimate, converged);
+        self.progress = self.progress.filter(|_| !converged);
         self.before = Some(estimate.left());
         let estimate = Estimate { throttle_permille: self.permille(), ..estimate };
         Decision { verdict, converged, reason, estimate }
@@ -243,6 +257,9 @@ impl Converge {
         let send = Verdict::Send { pause: PAUSE };
         let Some(before) = self.before else { return (send, "the first round".into()) };
         let left = estimate.left();
+        if self.is_called_off() && self.steps == LADDER.len() && self.is_stuck(left, measured.elapsed) {
+            return (Verdict::Cancel, reason::stuck(self.rules.budget, measured, estimate).into());
+        }
         let keeps_up = measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
         if left <= before * SHRINK_PERCENT / 100 && keeps_up {
             return (send, "what is left shrinks".into());
@@ -268,6 +285,18 @@ impl Converge {
                 (Verdict::Send { pause }, reason.into())
             }
         }
+    }
+
+    /// Notes a round at the last step of the ladder. Returns whether such rounds have stopped to help.
+    fn is_stuck(&mut self, left: Duration, now: Duration) -> bool {
+        let progress = match self.progress {
+            Some(last) if left > last.left * SHRINK_PERCENT / 100 => {
+                Progress { rounds_since: last.rounds_since + 1, ..last }
+            }
+            Some(_) | None => Progress { left, at: now, rounds_since: 0 },
+        };
+        self.progress = Some(progress);
+        progress.rounds_since >= STUCK_ROUNDS && now >= progress.at + STUCK_TIME
     }
 
     fn wait(&mut self, measured: &Measured, estimate: &Estimate, fits: bool) -> Judged {

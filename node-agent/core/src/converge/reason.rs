@@ -5,6 +5,15 @@ use std::time::Duration;
 
 /// What was too much, with figures, and what would help.
 pub(super) fn not_converged(budget: Duration, measured: &Measured, estimate: &Estimate) -> String {
+    explain(budget, measured, estimate, " or timeout")
+}
+
+/// Why a move is called off before its time is up. More time wouldn't help.
+pub(super) fn stuck(budget: Duration, measured: &Measured, estimate: &Estimate) -> String {
+    format!("slowing the task down doesn't help; {}", explain(budget, measured, estimate, ""))
+}
+
+fn explain(budget: Duration, measured: &Measured, estimate: &Estimate, or_timeout: &str) -> String {
     let (most, help) = match estimate.most() {
         Part::Memory => (
             format!(
@@ -13,7 +22,7 @@ pub(super) fn not_converged(budget: Duration, measured: &Measured, estimate: &Es
                 size(estimate.bandwidth),
                 size(estimate.dirty_rate)
             ),
-            "raise timeout, bandwidth or downtimeBudget",
+            "raise bandwidth or downtimeBudget",
         ),
         Part::Files => (
             format!(
@@ -25,14 +34,14 @@ pub(super) fn not_converged(budget: Duration, measured: &Measured, estimate: &Es
             ),
             // Volumes move by their changed blocks, and aren't read again.
             match measured.files.read_bytes > measured.files.send_bytes {
-                true => "keep files that change much in a volume, raise downtimeBudget or timeout",
-                false => "raise downtimeBudget or timeout",
+                true => "keep files that change much in a volume, raise downtimeBudget",
+                false => "raise downtimeBudget",
             },
         ),
     };
     format!(
         "not converged in {}: a freeze would take {} ({} of it fixed), the budget is {}; most of it is for {most}; \
-         {help}, lower the load, or have it frozen all the same (--on-timeout force)",
+         {help}{or_timeout}, lower the load, or have it frozen all the same (--on-timeout force)",
         span(measured.elapsed),
         span(estimate.freeze),
         span(estimate.fixed),

@@ -86,6 +86,19 @@ fn a_task_that_writes_too_fast_is_slowed_down_until_time_is_up() {
 }
 
 #[test]
+fn a_move_is_called_off_soon_if_the_strongest_throttle_does_not_help() {
+    let patient = Rules { within: ms(600_000), ..rules() };
+    let busy = database(450 * MB, 100 * MB);
+    let run = play(&busy, patient, Leave::WhenReady);
+    assert_eq!((run.verdict, &run.throttles[..]), (Verdict::Cancel, &LADDER[..]));
+    assert!(run.elapsed < ms(60_000) && run.reason.contains("doesn't help"), "{}", run.reason);
+    assert_eq!(play(&busy, Rules { force: true, ..patient }, Leave::WhenReady).verdict, Verdict::Force);
+    // At the last step, each round leaves nine tenths of what the round before has left.
+    let slowly = Task::of_memory(1000 * MB, 1000 * MB, 1800 * MB, 100 * MB, false);
+    assert_eq!(play(&slowly, patient, Leave::WhenReady).verdict, Verdict::Freeze);
+}
+
+#[test]
 fn stop_and_copy_has_no_rounds() {
     let rules = Rules { rounds: false, ..rules() };
     check(rules, Leave::WhenReady, &[(0, 1000, 0, "freeze")]);
