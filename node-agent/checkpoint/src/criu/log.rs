@@ -45,10 +45,10 @@ impl LogTail {
 
 impl fmt::Display for LogTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.lines.is_empty() {
-            return f.write_str("CRIU's log is empty");
-        }
-        f.write_str("CRIU's log ends:")?;
+        // Lists and events show only the first line of an error. CRIU's first error is the cause of its later ones.
+        let cause = self.lines.iter().find(|line| line.contains("Error (")).or(self.lines.last());
+        let Some(cause) = cause else { return f.write_str("CRIU's log is empty") };
+        write!(f, "{cause}\nCRIU's log ends:")?;
         self.lines.iter().try_for_each(|line| write!(f, "\n  {line}"))
     }
 }
@@ -64,6 +64,13 @@ mod tests {
         let tail = LogTail::of(&format!("{noise}{many}")).to_string();
         assert!(tail.contains("no 19") && tail.contains("no 8"), "{tail}");
         assert!(!tail.contains("no 7\n") && !tail.contains("RLIMIT"), "{tail}");
+    }
+
+    #[test]
+    fn the_first_line_has_the_cause() {
+        let tail =
+            LogTail::of("Warn  (a.c:1): odd\nError (b.c:2): no pipes\nError (c.c:3): Dumping FAILED.\n");
+        assert_eq!(tail.to_string().lines().next(), Some("Error (b.c:2): no pipes"));
     }
 
     #[test]
