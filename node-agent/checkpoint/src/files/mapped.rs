@@ -12,8 +12,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
-use rustix::fs::{Stat, makedev, stat};
+use rustix::fs::{FsWord, Stat, makedev, stat, statfs};
 use rustix::io::Errno;
+
+/// The type of the kernel's own file system for the rings of io_setup(2). A ring looks like a deleted file that has another name.
+const AIO_RINGS: FsWord = 0xa10a_10a1;
 
 /// Files mapped shared by some processes, as far as they may be in a tree.
 #[derive(Debug, Default)]
@@ -109,7 +112,9 @@ fn mapped(line: &[u8], task: i32) -> Option<MappedFile> {
 /// Of a file whose name was removed: whether it has another (proc_pid_map_files(5)). If that can't be told it may.
 fn nameless(range: &str, task: i32) -> Identity {
     let range: Vec<_> = range.split('-').map(|address| address.trim_start_matches('0')).collect();
-    match stat(format!("/proc/{task}/map_files/{}", range.join("-"))) {
+    let path = format!("/proc/{task}/map_files/{}", range.join("-"));
+    match stat(&path) {
+        Ok(_) if statfs(&path).is_ok_and(|system| system.f_type == AIO_RINGS) => Identity::Gone,
         Ok(stat) if stat.st_nlink == 0 => Identity::Gone,
         Ok(_) | Err(_) => Identity::Renamed,
     }
@@ -137,4 +142,30 @@ fn unescaped(name: &[u8]) -> Vec<u8> {
 
 fn is_gone(cause: &io::Error) -> bool {
     matches!(Errno::from_io_error(cause), Some(Errno::NOENT | Errno::SRCH))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_ring_of_aio_makes_no_file_count_as_changed() {
+        let script = format!(
+            "$ring = pack 'Q', 0; syscall({}, 8, $ring) and die; $| = 1; print 1; <STDIN>",
+            libc::SYS_io_setup
+        );
+        let mut perl = Command::new("perl")
+            .args(["-e", &script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let mapped = Mapped::by(&[perl.id().cast_signed()], 0).unwrap();
+        perl.wait().unwrap();
+        assert!(!mapped.any);
+    }
 }
