@@ -23,6 +23,7 @@ setup: ## prepare this machine: packages, a CRIU that works here (deploy/setup-h
 
 images: setup ## make the example images in target/images
 	examples/images/build.sh
+	examples/images/build.sh python
 
 demo: images ## Redis moves there and back, a leader dies, PostgreSQL is drained under pgbench; a table of it all
 	cargo build --locked --release $(DEMO)
@@ -69,7 +70,6 @@ $(TOOLS)/bin/cargo-deny:
 	cargo install --locked --root $(TOOLS) cargo-deny
 
 bench: images ## figures beside plain CRIU, podman and runc (target/bench/report.json)
-	examples/images/build.sh python
 	for peer in runc podman docker-registry; do command -v $$peer >/dev/null || apt-get -qq --yes --no-install-recommends install $$peer >/dev/null; done
 	command -v dockerd >/dev/null || apt-get -qq --yes --no-install-recommends install docker.io >/dev/null
 	command -v dnsmasq >/dev/null || apt-get -qq --yes --no-install-recommends install dnsmasq-base >/dev/null

@@ -31,10 +31,12 @@ use crate::criu::{Criu, QuickBreakpoints, Session};
 use crate::error::chain;
 use crate::freezer::{Freezer, FreezerError};
 use crate::locks::Looking;
+use crate::loopback::Closed;
 use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::sockets::{self, SocketError};
 use crate::terminals;
 use crate::verify::Noting;
+use crate::vfork;
 use crate::watches;
 use crate::withhold::{self, Carried};
 
@@ -284,6 +286,7 @@ struct Run<'a> {
     carried: Carried,
     locks: Option<Looking>,
     snapshot: Option<Noting>,
+    loopback: Option<Closed>,
     withholding: Option<Arc<AtomicBool>>,
     fate: Option<Decided>,
 }
@@ -300,6 +303,7 @@ impl<'a> Run<'a> {
             carried,
             locks: None,
             snapshot: None,
+            loopback: None,
             withholding: None,
             fate: None,
         }
@@ -325,9 +329,10 @@ impl<'a> Run<'a> {
     fn freeze(&mut self) -> Answer {
         (self.hooks.ready)()?;
         self.phases.start = self.lap();
-        self.spec.freezer.freeze(PATIENCE).map_err(|error| refusal(&error))?;
+        vfork::freeze(&self.spec.freezer)?;
         self.carried = (self.hooks.frozen)()?;
-        sockets::ask_for_acknowledgements(&self.spec.freezer).map_err(|error| refusal(&error))?;
+        self.loopback =
+            self.spec.shares.is_none().then(|| Closed::new(self.spec.init, "dump")).transpose()?;
         self.locks = Some(Looking::begin(self.spec.freezer.clone()));
         self.phases.freeze = self.lap();
         Ok(())
@@ -367,6 +372,7 @@ impl<'a> Run<'a> {
     /// The images are complete. CRIU thawed the cgroup after it had seized the tasks. The cgroup is frozen again here, so
     /// that the tasks stay stopped even if CRIU is killed.
     fn hold(&mut self) -> Answer {
+        self.loopback.iter_mut().for_each(Closed::open);
         self.phases.dump = self.lap();
         self.phases.withheld = self.withholding.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
         self.spec.freezer.freeze(PATIENCE).map_err(|error| refusal(&error))?;

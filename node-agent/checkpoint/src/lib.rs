@@ -19,6 +19,7 @@
 //! - [`verify`]: a restored container is compared with the frozen one, and gets back what CRIU loses
 //! - [`locks`]: file locks, and those that a restore would lose
 //! - [`terminals`]: controlling terminals, which a restore would lose
+//! - [`loopback`]: keeps the connections within a task still while CRIU works
 //! - [`files`]: a directory tree as a stream of checked chunks, and back
 
 pub mod criu;
@@ -30,7 +31,9 @@ pub mod freezer;
 pub mod guard;
 pub mod inject;
 pub mod locks;
+pub mod loopback;
 pub mod manifest;
+mod netlink;
 #[cfg(target_arch = "x86_64")]
 pub mod pager;
 pub mod pages;
@@ -43,6 +46,7 @@ pub mod terminals;
 mod together;
 pub mod traced;
 pub mod verify;
+mod vfork;
 #[cfg(target_arch = "x86_64")]
 mod vmas;
 mod watches;

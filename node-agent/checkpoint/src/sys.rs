@@ -24,7 +24,6 @@ pub(crate) mod notify;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod pagemap;
 pub(crate) mod perf;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod process;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod protect;
@@ -126,19 +125,22 @@ pub(crate) fn prepare(command: &mut Command, setup: ChildSetup) {
 
 /// Whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`). Sockets of other kinds answer with an error.
 pub(crate) fn is_in_repair(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(tcp_option(socket, libc::TCP_REPAIR)? != 0)
+}
+
+/// For how many seconds a listener leaves silent clients to the kernel (tcp(7), `TCP_DEFER_ACCEPT`).
+pub(crate) fn deferred_seconds(socket: BorrowedFd<'_>) -> io::Result<u32> {
+    tcp_option(socket, libc::TCP_DEFER_ACCEPT).map(i32::unsigned_abs)
+}
+
+fn tcp_option(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<libc::c_int> {
     let mut value: libc::c_int = 0;
     let mut len = socklen_of_int();
     // SAFETY: `value` and `len` outlive the call, and `len` is the size of `value`; the kernel writes no more than that.
     let done = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_REPAIR,
-            (&raw mut value).cast(),
-            &raw mut len,
-        )
+        libc::getsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, option, (&raw mut value).cast(), &raw mut len)
     };
-    if done == 0 { Ok(value != 0) } else { Err(io::Error::last_os_error()) }
+    if done == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Whether the kernel speaks another protocol on top of a TCP socket, such as TLS (`TCP_ULP` of linux/tcp.h). The answer is

@@ -6,12 +6,14 @@
 //!
 //! No container is dumped before all stand still. Each has a freezer of its own, because CRIU thaws the cgroup that it dumps.
 
+use std::cell::Cell;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, Scope, ScopedJoinHandle};
 
 use crate::criu::{Criu, Refused, SessionError};
-use crate::dump::{DumpError, DumpHooks, DumpSpec, Fate, Outcome, PATIENCE, Phases, dump, refusal};
-use crate::sockets::ask_for_acknowledgements;
+use crate::dump::{DumpError, DumpHooks, DumpSpec, Fate, Outcome, Phases, dump};
+use crate::loopback::Closed;
+use crate::vfork;
 use crate::withhold::Carried;
 
 /// Dumps several containers as [`dump`] does one. Each hook is called once, for all containers.
@@ -48,16 +50,13 @@ fn lead(
     let await_all =
         || followers.iter().try_for_each(|follower| follower.reached.recv().map_err(|_| called_off()));
     let mut ready = || await_all().and_then(|()| (hooks.ready)());
+    let loopback = Cell::new(None);
     let mut frozen = || {
-        let others = followers.iter().map(|follower| &follower.spec.freezer);
-        others.clone().try_for_each(|freezer| freezer.freeze(PATIENCE)).map_err(|error| refusal(&error))?;
+        followers.iter().try_for_each(|follower| vfork::freeze(&follower.spec.freezer))?;
         let carried = (hooks.frozen)()?;
         if !followers.is_empty() {
-            // An acknowledgement may let more data through. That must be over before the other end is dumped.
-            others
-                .chain([&main.freezer])
-                .try_for_each(ask_for_acknowledgements)
-                .map_err(|error| refusal(&error))?;
+            // The other dumps may begin before that of the main container, and end after it.
+            loopback.set(Some(Closed::new(main.init, "companions")?));
         }
         followers
             .iter()
@@ -67,6 +66,7 @@ fn lead(
     let mut held = |phases: &Phases| {
         let began = std::time::Instant::now();
         let fate = await_all().map_or(Fate::Keep, |()| {
+            loopback.set(None);
             (hooks.held)(&Phases { dump: phases.dump + began.elapsed(), ..*phases })
         });
         for follower in followers {
@@ -95,7 +95,7 @@ impl<'a> Follower<'a> {
     ) -> (Self, ScopedJoinHandle<'a, Result<Outcome, DumpError>>) {
         let ((reach, reached), (go, may_go), (fate, decided)) = (channel(), channel(), channel());
         let thread = scope.spawn(move || {
-            let carried = std::cell::Cell::new(Carried::new());
+            let carried = Cell::new(Carried::new());
             let mut ready = || {
                 reach.send(()).map_err(|_| called_off())?;
                 may_go.recv().map(|memory| carried.set(memory)).map_err(|_| called_off())

@@ -50,7 +50,7 @@ fn distinct(all: impl Iterator<Item = Inode>) -> BTreeSet<Inode> {
 }
 
 /// Parses `inotify wd:1 ino:11c588 sdev:55 mask:100 ...`. The numbers are hexadecimal (proc_pid_fdinfo(5)).
-fn inode(line: &str) -> Option<Inode> {
+pub(crate) fn inode(line: &str) -> Option<Inode> {
     let rest = line.strip_prefix("inotify ")?;
     let field = |name: &str| {
         let value = rest.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix(':'))?;

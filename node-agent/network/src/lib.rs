@@ -30,7 +30,6 @@ pub mod forwarding;
 pub mod guard;
 pub mod hold;
 pub mod inside;
-mod loopback;
 pub mod netlink;
 pub mod netns;
 pub mod node;

@@ -9,7 +9,8 @@ use crate::machine::Machine;
 use agent_core::Event;
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::files::sync;
-use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Phase};
+use container_checkpoint::loopback;
+use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Phase, Process};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Side, Step};
@@ -112,6 +113,7 @@ pub(super) async fn try_release(
             resumed.and(connected)?;
         }
         None => {
+            open_loopback(&target.machine, id).await?;
             connect(&target.machine, id, task.ip, None).await?;
             resume.await?;
         }
@@ -120,6 +122,17 @@ pub(super) async fn try_release(
         tracing::warn!(instance = %id, "the container runs in spite of this: {error:#}");
     }
     Ok(frozen_us)
+}
+
+/// Opens the container's loopback link. An agent that was killed during the restore has left the link closed.
+async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
+    let id = id.clone();
+    let open = move |machine: &Machine| {
+        let init = live(machine, &id)?.1.init.context("the container has no init")?;
+        let init = Process::open(init)?.context("the container has ended")?;
+        loopback::open(init.network()?).context("open its loopback link")
+    };
+    machine.blocking(open).await
 }
 
 /// Brings the container's files to the disk. What the container had synced on the source must be synced here before

@@ -12,8 +12,8 @@ use crate::probe::{remember, standing};
 use crate::transfer::Note;
 use agent_core::Event;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use container_checkpoint::SealedStore;
 use container_checkpoint::criu::QuickMoves;
+use container_checkpoint::{SealedStore, loopback};
 use container_network::{Incoming, NetNs, Outgoing, add_own_address};
 use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Process};
 use dray_model::assignment::TaskAssignment;
@@ -137,9 +137,6 @@ impl Ready {
             Err(error) => return Err(reason(&mut self.events).await.unwrap_or(error)),
         };
         clock.lap("restore namespaces");
-        if received.note.busy_loopback {
-            loopback(&target.machine, &init, NetNs::close_loopback).await?;
-        }
         let joined = join(&target.machine, id, (self.ip, self.also), &init).await;
         clock.lap("connect");
         let answered = match joined {
@@ -164,9 +161,9 @@ impl Ready {
         // Dropping this waits for a thread.
         tokio::task::spawn_blocking(move || drop(moves));
         self.await_processes(received.memory).await?;
-        if received.note.busy_loopback {
-            loopback(&target.machine, &init, NetNs::open_loopback).await?;
-        }
+        failpoint::reach(&target.machine.config.name, "target-restoring").await?;
+        let namespace = init.network().context("open its network namespace")?;
+        target.machine.blocking(move |_| loopback::open(namespace).context("open its loopback link")).await?;
         clock.lap("restore processes");
         find_peers(&target.machine, pid);
         tokio::spawn({
@@ -273,23 +270,15 @@ async fn begin(machine: &Machine, container: &Container, memory: Option<SealedSt
         .await
 }
 
-async fn loopback(
-    machine: &Machine,
-    init: &Process,
-    change: fn(&NetNs) -> std::io::Result<()>,
-) -> Result<()> {
-    let namespace = NetNs::from(init.network()?);
-    let changed = machine.blocking(move |_| Ok(change(&namespace)?));
-    changed.await.context("protect the connections between its containers with nft")
-}
-
-/// Connects the restored network namespace. A shield lets no packet through yet.
+/// Connects the restored network namespace. A shield lets no packet through yet, and the loopback link is closed.
 async fn join(
     machine: &Machine,
     id: &InstanceId,
     (ip, also): (Ipv4Addr, Option<Ipv4Addr>),
     init: &Process,
 ) -> Result<Outgoing> {
+    let namespace = init.network().context("open its network namespace")?;
+    machine.blocking(move |_| loopback::close(namespace).context("close its loopback link")).await?;
     connect(machine, id, ip, init).await?;
     if let Some(also) = also {
         let namespace = NetNs::from(init.network().context("open its network namespace")?);

@@ -44,7 +44,7 @@ pub(super) async fn carry(
         health: recall(&source.machine, id),
         flows,
         companions,
-        busy_loopback: subject.has_busy_loopback()?,
+        busy_loopback: true,
     };
     let dumps: Vec<_> = subject
         .all()

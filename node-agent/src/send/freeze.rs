@@ -300,7 +300,10 @@ impl Thread {
             fate.blocking_recv().unwrap_or(Fate::Keep)
         };
         let mut poised = Some(poised);
-        let mut ready = || refusable(self.ready(&notes, poised.take()));
+        // Another thread looks for new obstacles while CRIU starts.
+        let subject = self.subject.clone();
+        let mut movable = self.runtime.spawn_blocking(move || subject.seems_movable());
+        let mut ready = || refusable(self.ready(&notes, poised.take(), &mut movable));
         let result = self.dump(DumpHooks { ready: &mut ready, frozen: &mut frozen, held: &mut held });
         let frozen = notes.frozen_us.get() > 0;
         if !frozen && let Err(error) = self.undo(&notes) {
@@ -312,11 +315,20 @@ impl Thread {
     }
 
     /// The first hook: CRIU is ready to freeze the container. This waits until the target is ready, too.
-    fn ready(&self, notes: &Notes, poised: Option<JoinHandle<Result<()>>>) -> Result<()> {
+    fn ready(
+        &self,
+        notes: &Notes,
+        poised: Option<JoinHandle<Result<()>>>,
+        movable: &mut JoinHandle<bool>,
+    ) -> Result<()> {
         poised.map_or(Ok(()), |poised| self.runtime.block_on(poised)?).context("the target")?;
+        let seems_movable = self.runtime.block_on(movable)?;
         self.ensure_wanted()?;
         // A task that is slowed down by a quota would take longer to freeze.
         self.throttle.lift()?;
+        if !seems_movable {
+            self.subject.check_again()?;
+        }
         if let Some(packets) = notes.packets.borrow().as_ref()
             && !self.attempt.settle.is_zero()
         {
@@ -378,6 +390,7 @@ impl Thread {
         ensure!(!busy, "{waiting}");
         notes.busy.set(self.subject.is_connected_within()?);
         ensure!(!notes.busy.get(), "a Unix socket connects two containers of the task: use TCP on localhost");
+        self.subject.check_frozen().inspect_err(|_| notes.busy.set(true))?;
         if let Some(blocker) = self.subject.open_twice()? {
             return Err(anyhow!("{blocker}"));
         }

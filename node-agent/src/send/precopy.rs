@@ -20,6 +20,7 @@ use agent_core::Event;
 use agent_core::connections::Connections;
 use agent_core::converge::{Converge, Decision, Files, Leave, Measured, Verdict};
 use anyhow::{Result, bail, ensure};
+use container_checkpoint::preflight::deferred::{DeferringPorts, SILENCE_TIMEOUT};
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{Freeze, Round};
@@ -29,6 +30,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How often a round looks at the clock.
 const LOOKS_PER_SECOND: u64 = 4;
+/// The time from one round to the next while the task waits for a silent client.
+const SILENCE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The copying of one task.
 pub(super) struct Precopy {
@@ -45,6 +48,7 @@ pub(super) struct Precopy {
     pub(super) converge: Converge,
     pub(super) reporter: Reporter,
     pub(super) cancel: CancellationToken,
+    pub(super) deferring: DeferringPorts,
     pub(super) fixed: Duration,
     pub(super) rounds: Vec<Round>,
     pub(super) said_converged: bool,
@@ -62,6 +66,8 @@ struct Clock {
     /// What the last decision was made from.
     measured: Measured,
     converged: bool,
+    /// When the task could first have been frozen.
+    ready: Option<Instant>,
 }
 
 impl Precopy {
@@ -85,10 +91,15 @@ impl Precopy {
             sent_in: Duration::ZERO,
             measured: Measured::default(),
             converged: false,
+            ready: None,
         };
         loop {
             let decision = self.look(&mut clock)?;
             match decision.verdict {
+                Verdict::Freeze if self.awaits_client(&mut clock)? => match self.converge.has_rounds() {
+                    true => self.round(&mut clock, SILENCE_PAUSE)?,
+                    false => self.rest(SILENCE_PAUSE)?,
+                },
                 Verdict::Freeze | Verdict::Force => {
                     self.stream.outbox.lift_limit();
                     tracing::info!(instance = %self.id, rounds = self.rounds.len(), reason = &*decision.reason, "freeze the task");
@@ -105,6 +116,14 @@ impl Precopy {
                 Verdict::Rest { pause } => self.rest(pause)?,
             }
         }
+    }
+
+    /// Whether the freeze is put off, because the kernel still keeps a silent client from the task.
+    fn awaits_client(&self, clock: &mut Clock) -> Result<bool> {
+        let has_time = clock.ready.get_or_insert_with(Instant::now).elapsed() < SILENCE_TIMEOUT
+            && clock.began.elapsed() < self.converge.within()
+            && self.leave() == Leave::WhenReady;
+        Ok(has_time && self.deferring.have_silent_client()?)
     }
 
     /// Sends the logs. They go first even if nothing else is sent while the task runs, because that doesn't slow the

@@ -27,6 +27,7 @@ use agent_core::converge::{Converge, Rules};
 use agent_core::versions::PAGES_OF_FILES;
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::dirty::{Engine, Tracker};
+use container_checkpoint::preflight::deferred::DeferringPorts;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
@@ -222,6 +223,10 @@ impl Sending<'_> {
                 outbox,
             ),
             cancel: self.cancel.clone(),
+            deferring: DeferringPorts {
+                init: self.subject.spec.init,
+                ports: self.subject.report.deferring.clone(),
+            },
             fixed: known.fixed,
             rounds: Vec::new(),
             said_converged: false,

@@ -5,8 +5,9 @@ use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::Source;
 use container_checkpoint::manifest::stdio_pipes;
-use container_checkpoint::preflight::{Blocker, Needs, Report, are_connected, inspect, open_twice};
-use container_checkpoint::sockets::sends_to_itself;
+use container_checkpoint::preflight::{
+    Blocker, Needs, Report, are_connected, confirm, glance, inspect, inspect_frozen, open_twice,
+};
 use container_checkpoint::{DumpSpec, Freezer, Shares};
 use container_runtime::{Adopted, Backing, Container, State};
 use dray_model::ids::InstanceId;
@@ -75,12 +76,6 @@ impl Subject {
             && are_connected(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
     }
 
-    /// Whether data waits in a connection between the frozen containers.
-    pub(super) fn has_busy_loopback(&self) -> Result<bool> {
-        let mut several = self.all().filter(|_| !self.companions.is_empty());
-        several.try_fold(false, |busy, one| Ok(busy || sends_to_itself(&one.spec.freezer)?))
-    }
-
     /// Makes empty directories for the dumps.
     pub(super) fn clear_dumps(&self) -> Result<()> {
         self.all().try_for_each(|one| fresh_dir(&one.spec.images))
@@ -137,9 +132,30 @@ impl Subject {
 
     /// An error if the container can't be moved. It names every reason.
     pub(super) fn check(&self, machine: &Machine, terms: Terms) -> Result<()> {
-        let blockers: Vec<_> = self.blockers(machine, terms)?.iter().map(ToString::to_string).collect();
-        ensure!(blockers.is_empty(), "it can't be moved: {}", blockers.join("; "));
-        Ok(())
+        refuse(&self.blockers(machine, terms)?)
+    }
+
+    /// Whether one quick look finds nothing that has come in the way during the copy.
+    pub(super) fn seems_movable(&self) -> bool {
+        self.all().all(|Subject { spec, .. }| {
+            glance(spec.init, &spec.freezer, &spec.mounts).is_ok_and(|report| report.blockers.is_empty())
+        })
+    }
+
+    /// An error if something has come in the way during the copy, and lasts.
+    pub(super) fn check_again(&self) -> Result<()> {
+        self.check_each(|spec| Ok(confirm(spec.init, &spec.freezer, &spec.mounts)?.blockers))
+    }
+
+    /// An error if the containers were frozen at a moment at which they must not be dumped.
+    pub(super) fn check_frozen(&self) -> Result<()> {
+        self.check_each(|spec| Ok(inspect_frozen(spec.init, &spec.freezer)?.into_iter().collect()))
+    }
+
+    fn check_each(&self, look: impl Fn(&DumpSpec) -> Result<Vec<Blocker>>) -> Result<()> {
+        self.all().try_for_each(|one| {
+            look(&one.spec).and_then(|blockers| refuse(&blockers)).map_err(|error| one.member.blame(error))
+        })
     }
 
     /// All reasons on this node why the container can't be moved.
@@ -148,6 +164,13 @@ impl Subject {
         let no_room = (needed > available).then_some(Blocker::NoRoomHere { needed, available });
         Ok(self.report.blockers.iter().cloned().chain(no_room).collect())
     }
+}
+
+/// An error that names every obstacle, if there is one.
+fn refuse(blockers: &[Blocker]) -> Result<()> {
+    let blockers: Vec<_> = blockers.iter().map(ToString::to_string).collect();
+    ensure!(blockers.is_empty(), "it can't be moved: {}", blockers.join("; "));
+    Ok(())
 }
 
 /// About how many bytes CRIU will write for a task: the memory that isn't sent page by page, and something for each
@@ -173,8 +196,7 @@ mod tests {
             shared_bytes: 5,
             huge_bytes: 70,
             ghost_bytes: 300,
-            bits32: None,
-            locker: None,
+            ..Report::default()
         };
         assert_eq!(checkpoint_bytes(&report, Engine::WriteProtect), 370 + 2 * PROCESS_BYTES);
         assert_eq!(checkpoint_bytes(&report, Engine::None), (1 << 30) + 300 + 2 * PROCESS_BYTES);

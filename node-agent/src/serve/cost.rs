@@ -95,7 +95,7 @@ mod tests {
             huge_bytes: 0,
             ghost_bytes: 0,
             bits32: None,
-            locker: None,
+            ..Report::default()
         };
         let terms = Terms {
             mode,

@@ -32,7 +32,7 @@ pub(crate) struct Note {
     /// The containers beside the main one, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) companions: BTreeMap<String, CompanionNote>,
-    /// Whether data waits in a connection between the task's containers.
+    /// Always set. An older target closes the task's loopback link during the restore only if this is set.
     #[serde(default, skip_serializing_if = "dray_model::is_default")]
     pub(crate) busy_loopback: bool,
 }

@@ -55,6 +55,8 @@ pub enum Point {
     TargetReceived,
     /// Target: CRIU has made the namespaces; no network yet.
     TargetJoining,
+    /// Target: CRIU has made the processes; their loopback link is still closed.
+    TargetRestoring,
     /// Target: restored and held; before it reports that.
     TargetRestored,
     /// Target: the log says Committed; not resumed.
@@ -97,6 +99,7 @@ impl Point {
             Point::TargetSealed => "target-sealed",
             Point::TargetReceived => "target-received",
             Point::TargetJoining => "target-joining",
+            Point::TargetRestoring => "target-restoring",
             Point::TargetRestored => "target-restored",
             Point::TargetCommitted => "target-committed",
             Point::TargetResuming => "target-resuming",

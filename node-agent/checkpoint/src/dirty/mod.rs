@@ -42,7 +42,6 @@ mod frames;
 pub(crate) mod maps;
 #[cfg(target_arch = "x86_64")]
 mod pagemap;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod process;
 mod read;
 #[cfg(target_arch = "x86_64")]

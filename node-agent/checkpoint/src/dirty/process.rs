@@ -58,7 +58,7 @@ fn is_64_bit(pid: i32) -> io::Result<bool> {
 }
 
 /// The processes that share their address space with another one of them.
-pub(super) fn sharing(pids: &[i32]) -> BTreeSet<i32> {
+pub(crate) fn sharing(pids: &[i32]) -> BTreeSet<i32> {
     let mut alone: Vec<i32> = Vec::new();
     let mut sharing = BTreeSet::new();
     for pid in pids {

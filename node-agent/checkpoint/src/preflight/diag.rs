@@ -4,22 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::thread;
 
-use nix::sched::{CloneFlags, setns};
-use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, netlink, recv, socket_with};
+use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
 use serde::{Deserialize, Serialize};
+
+use crate::netlink::{self, HEADER};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const REQUEST_DUMP: u16 = 0x301;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-/// The length of the header that every message has.
-const HEADER: usize = 16;
 /// The length and the attributes of `struct unix_diag_msg` (linux/unix_diag.h).
 const UNIX_MESSAGE: usize = 16;
 const UNIX_NAME: u16 = 0;
@@ -39,6 +36,12 @@ const FAMILIES: [i32; 2] = [libc::AF_INET, libc::AF_INET6];
 const ESTABLISHED: u8 = 1;
 const LISTEN: u8 = 10;
 const HALF_OPEN: u32 = 1 << 3 | 1 << 12;
+/// The states in which a socket has ended its data, and the peer hasn't acknowledged the end.
+const ENDING: u32 = 1 << 4 | 1 << 9 | 1 << 11;
+/// The states in which a socket hasn't received the end of its peer's data.
+const RECEIVING: u32 = 1 << ESTABLISHED | 1 << 4 | 1 << 5;
+/// The offset of a socket's inode, which is 0 if no process has the socket.
+const INODE: usize = 68;
 /// How many bytes the kernel puts into one answer at most.
 const ANSWER: usize = 32 << 10;
 
@@ -66,6 +69,8 @@ pub struct Handshakes {
     pub half_open: u32,
     /// How many bytes of datagrams no process has read yet. CRIU drops them.
     pub unread: u32,
+    /// The inodes of the sockets whose local peer was closed, and still has data for them. CRIU doesn't see a closed socket.
+    pub cut_short: BTreeSet<u64>,
 }
 
 /// A listening socket whose connections nobody accepts.
@@ -83,7 +88,7 @@ impl Handshakes {
     /// Whether there are no such connections, so that a dump may begin. Datagrams aren't considered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.half_open == 0
+        self.waiting.is_empty() && self.half_open == 0 && self.cut_short.is_empty()
     }
 }
 
@@ -91,6 +96,9 @@ impl fmt::Display for Handshakes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for Waiting { address, connections, .. } in &self.waiting {
             write!(f, "{connections} connections to {address} aren't accepted yet; ")?;
+        }
+        if !self.cut_short.is_empty() {
+            write!(f, "{} closed local connections still have data to deliver; ", self.cut_short.len())?;
         }
         write!(f, "{} handshakes under way, {} bytes of datagrams not read yet", self.half_open, self.unread)
     }
@@ -104,11 +112,13 @@ impl fmt::Display for Handshakes {
 pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
     let mut found = Handshakes::default();
     let of = |protocol, states| FAMILIES.map(|family| inet_request(family, protocol, states));
-    let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN);
+    let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | ENDING);
     let mut answers = ask(pid, [handshakes, of(libc::IPPROTO_UDP, u32::MAX)].concat())?.into_iter();
-    for message in answers.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat() {
-        add_inet(&message, &mut found);
-    }
+    let messages = answers.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
+    let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE);
+    let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & ENDING != 0);
+    beginning.iter().for_each(|message| add_inet(message, &mut found));
+    found.cut_short = cut_short(pid, &ending)?;
     let datagrams = answers.filter_map(Result::ok).flatten();
     found.unread = datagrams.map(|message| number(&message, WAITING)).sum();
     Ok(found)
@@ -116,16 +126,39 @@ pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
 
 /// The complete connections that no process has: the local port, and the address at the other end.
 pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> {
-    let mut found = BTreeSet::new();
-    let requests = FAMILIES.map(|family| inet_request(family, libc::IPPROTO_TCP, 1 << ESTABLISHED));
-    for messages in ask(pid, requests.into())? {
-        let messages = messages?;
-        // A connection gets an inode when it is accepted.
-        let waiting =
-            messages.iter().filter(|message| message.len() >= INET_MESSAGE && number(message, 68) == 0);
-        found.extend(waiting.map(|message| (address(message, LOCAL).port(), address(message, REMOTE))));
-    }
-    Ok(found)
+    // A connection gets an inode when it is accepted.
+    let waiting =
+        tcp_sockets(pid, 1 << ESTABLISHED)?.into_iter().filter(|message| number(message, INODE) == 0);
+    Ok(waiting.map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE))).collect())
+}
+
+/// The local ports with an open handshake. A client that hasn't answered two repeated packets is gone.
+pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
+    let open = tcp_sockets(pid, HALF_OPEN)?.into_iter().filter(|message| message[3] < 2);
+    Ok(open.map(|message| address(&message, LOCAL).port()).collect())
+}
+
+/// The inodes of the sockets that still wait for data from one of the `ending` sockets that no process has any more.
+fn cut_short(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
+    // One end may be an IPv6 socket that speaks IPv4.
+    let ends = |message: &[u8], order: [End; 2]| {
+        order.map(|end| address(message, end)).map(|end| (end.ip().to_canonical(), end.port()))
+    };
+    let closed: BTreeSet<_> = ending
+        .iter()
+        .filter(|message| number(message, INODE) == 0)
+        .map(|message| ends(message, [LOCAL, REMOTE]))
+        .filter(|[(own, _), (peer, _)]| own == peer || own.is_loopback() || peer.is_loopback())
+        .collect();
+    let receiving = if closed.is_empty() { Vec::new() } else { tcp_sockets(pid, RECEIVING)? };
+    let peers = receiving.iter().filter(|message| closed.contains(&ends(message, [REMOTE, LOCAL])));
+    Ok(peers.map(|message| number(message, INODE).into()).filter(|inode| *inode != 0).collect())
+}
+
+fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
+    let requests = FAMILIES.map(|family| inet_request(family, libc::IPPROTO_TCP, states));
+    let answers = ask(pid, requests.into())?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    Ok(answers.into_iter().flatten().filter(|message| message.len() >= INET_MESSAGE).collect())
 }
 
 /// The Unix sockets of a process's network namespace, by their inodes.
@@ -154,30 +187,14 @@ fn family_byte(number: i32) -> Option<u8> {
 /// The bodies of the messages that answer one request.
 type Bodies = Vec<Vec<u8>>;
 
-/// Makes requests in a network namespace, and returns the answers to each. A thread of its own enters the namespace.
+/// Makes requests in a network namespace, and returns the answers to each.
 fn ask(pid: i32, requests: Vec<Vec<u8>>) -> io::Result<Vec<io::Result<Bodies>>> {
-    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
-    let asking = thread::Builder::new().name("sock-diag".into()).spawn(move || {
-        setns(namespace, CloneFlags::CLONE_NEWNET)?;
-        let flags = SocketFlags::CLOEXEC;
-        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, Some(netlink::SOCK_DIAG))?;
-        let ask = |request: &Vec<u8>| {
-            rustix::io::write(&socket, &framed(request))?;
-            answers(&socket)
-        };
-        Ok(requests.iter().map(ask).collect())
-    })?;
-    asking.join().map_err(|_| io::Error::other("the thread that asks panicked"))?
-}
-
-fn framed(request: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER + request.len()).unwrap_or(u32::MAX);
-    let mut message = length.to_ne_bytes().to_vec();
-    message.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    message.extend(REQUEST_DUMP.to_ne_bytes());
-    message.extend([0; 8]);
-    message.extend(request);
-    message
+    let socket = netlink::open(netlink::namespace_of(pid)?, SOCK_DIAG)?;
+    let ask = |request: Vec<u8>| {
+        rustix::io::write(&socket, &netlink::message(SOCK_DIAG_BY_FAMILY, REQUEST_DUMP, &request))?;
+        answers(&socket)
+    };
+    Ok(requests.into_iter().map(ask).collect())
 }
 
 fn answers(socket: &OwnedFd) -> io::Result<Bodies> {
@@ -235,6 +252,8 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
         }
         rest = after;
     }
+    // A datagram socket isn't shut down when its peer is closed. It never waits to be accepted either.
+    closed |= i32::from(message[1]) == libc::SOCK_DGRAM;
     // The end that was closed has no inode any more, and CRIU makes such a socket again (a JVM has one).
     socket.peer = socket.peer.filter(|peer| *peer != 0 || !closed);
     Some((number(message, 4).into(), socket))
@@ -250,16 +269,13 @@ fn unix_name(bytes: &[u8]) -> String {
 }
 
 fn add_inet(message: &[u8], found: &mut Handshakes) {
-    if message.len() < INET_MESSAGE {
-        return;
-    }
     let (state, retransmitted, waiting) = (message[1], message[3], number(message, WAITING));
     match (state, waiting) {
         (LISTEN, 0) => {}
         (LISTEN, connections) => found.waiting.push(Waiting {
             address: address(message, LOCAL),
             connections,
-            inode: number(message, 68).into(),
+            inode: number(message, INODE).into(),
         }),
         // Who hasn't answered for a second is gone, or begins again.
         _half_open => found.half_open += u32::from(retransmitted == 0),

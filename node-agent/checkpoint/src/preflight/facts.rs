@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{major, minor};
 
 use super::diag::{UnixSocket, Waiting};
+use super::judge::QUEUED_SIGNALS_MAX;
 use super::report::Name;
 use super::target::kibibytes;
 use crate::locks;
@@ -32,6 +33,14 @@ const BLOCK_BYTES: u64 = 512;
 #[derive(Debug, Clone)]
 pub(super) struct Facts {
     pub(super) init: Process,
+    /// The root directory of the init, as a path in the container.
+    pub(super) root: PathBuf,
+    /// The processes that share their address space with another process.
+    pub(super) sharing: BTreeSet<i32>,
+    /// The ports at which a handshake is open.
+    pub(super) half_open: BTreeSet<u16>,
+    /// See [`super::diag::Handshakes::cut_short`].
+    pub(super) cut_short: BTreeSet<u64>,
     pub(super) processes: Vec<Process>,
     pub(super) mounts: Vec<Mount>,
     /// The Unix sockets of its network namespace, by their inodes.
@@ -55,6 +64,10 @@ pub(super) struct Process {
     pub(super) session: i32,
     /// The id of the process that traces this one, or 0.
     pub(super) tracer: i32,
+    /// Whether signals wait for the process, while too many are queued for its user. The kernel counts them only by user.
+    pub(super) has_many_signals: bool,
+    /// The soft limit of open files.
+    pub(super) open_files_max: Option<u64>,
     pub(super) bits32: bool,
     pub(super) memory: Memory,
     pub(super) huge_bytes: u64,
@@ -93,29 +106,80 @@ pub(super) struct Mount {
     pub(super) device: String,
 }
 
-/// Reads everything about one process.
+/// Reads everything about one process, except how much memory it has: that takes long, see [`memory()`].
 pub(super) fn process(pid: i32) -> io::Result<Process> {
     let base = PathBuf::from(format!("/proc/{pid}"));
-    let status = fs::read_to_string(base.join("status"))?;
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let number =
-        |name: &str| field(name).and_then(|value| value.split_whitespace().last()?.parse::<i32>().ok());
+    let status = status(pid)?;
+    let number = |name: &str| last_number(&status, name);
     Ok(Process {
         pid,
-        name: Name {
-            pid: number("NSpid").unwrap_or(pid),
-            command: field("Name").unwrap_or_default().trim().to_owned(),
-        },
+        name: name_in(&status, pid),
         parent: number("PPid").unwrap_or(0),
         session: number("NSsid").unwrap_or(0),
-        tracer: number("TracerPid").unwrap_or(0),
+        tracer: number("TracerPid").filter(|thread| *thread != 0).map_or(0, process_of),
+        has_many_signals: has_many_signals(pid, &status),
+        open_files_max: open_files_max(&base),
         bits32: is_32_bit(&base),
-        memory: Memory::of(&base, &status),
+        memory: Memory::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
         namespaces: namespaces(&base)?,
         descriptors: descriptors(pid, &base)?,
         mappings: mappings(&base)?,
     })
+}
+
+/// Reads how much memory a process has.
+pub(super) fn memory(pid: i32) -> Memory {
+    Memory::of(Path::new(&format!("/proc/{pid}")), &status(pid).unwrap_or_default())
+}
+
+/// Reads what a process is called in its container.
+pub(super) fn name(pid: i32) -> Name {
+    name_in(&status(pid).unwrap_or_default(), pid)
+}
+
+fn name_in(status: &str, pid: i32) -> Name {
+    let command = field(status, "Name").unwrap_or_default().to_owned();
+    Name { pid: last_number(status, "NSpid").unwrap_or(pid), command }
+}
+
+fn status(pid: i32) -> io::Result<String> {
+    fs::read_to_string(format!("/proc/{pid}/status"))
+}
+
+/// The value in a line `name: value`.
+fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+}
+
+fn last_number(status: &str, name: &str) -> Option<i32> {
+    field(status, name)?.split_whitespace().last()?.parse().ok()
+}
+
+fn process_of(thread: i32) -> i32 {
+    status(thread).ok().and_then(|status| last_number(&status, "Tgid")).unwrap_or(thread)
+}
+
+fn has_many_signals(pid: i32, status: &str) -> bool {
+    let queued = field(status, "SigQ").and_then(|value| value.split('/').next()?.parse::<u64>().ok());
+    let threads =
+        || procfs::process::Process::new(pid).and_then(|process| process.tasks()).into_iter().flatten();
+    // Only realtime signals, from number 32 on, are queued more than once.
+    queued.is_some_and(|queued| queued > QUEUED_SIGNALS_MAX)
+        && threads()
+            .filter_map(|thread| thread.ok()?.status().ok())
+            .any(|of| (of.sigpnd | of.shdpnd) >> 31 != 0)
+}
+
+fn open_files_max(base: &Path) -> Option<u64> {
+    let limits = fs::read_to_string(base.join("limits")).ok()?;
+    limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }
 
 fn is_32_bit(base: &Path) -> bool {
@@ -160,7 +224,8 @@ fn mappings(base: &Path) -> io::Result<Vec<Mapping>> {
 fn mapped(line: &str) -> Option<(&str, &str)> {
     let range = line.split(' ').next()?;
     let link = line.splitn(6, ' ').nth(5)?.trim_start();
-    let closer = link.ends_with(" (deleted)") || link.starts_with("anon_inode:") || link.starts_with("/dev/");
+    let closer = link.ends_with(" (deleted)")
+        || ["anon_inode:", "socket:", "/dev/"].iter().any(|start| link.starts_with(start));
     closer.then_some((range, link))
 }
 
@@ -233,8 +298,8 @@ mod tests {
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let found = process(std::process::id().cast_signed()).unwrap();
         assert!(
-            found.memory.own_bytes > 0
-                && found.memory.file_bytes > 0
+            memory(found.pid).own_bytes > 0
+                && memory(found.pid).file_bytes > 0
                 && found.namespaces.len() == SHARED.len() + CHILDREN.len()
         );
         assert!(!found.bits32 && found.huge_bytes == 0);

@@ -5,18 +5,32 @@ use std::path::{Path, PathBuf};
 
 use super::diag::UnixSocket;
 use super::facts::{Descriptor, Device, Facts, Mapping, Mount, Process, SocketFacts};
-use super::report::{Blocker, Name, Object};
+use super::report::{Blocker, Condition, Name, Object};
 use crate::dump::GHOST_BYTES;
 use crate::locks;
+pub(super) use conditions::QUEUED_SIGNALS_MAX;
+
+mod conditions;
+
+/// The highest number of a pseudoterminal that CRIU carries.
+const TERMINAL_NUMBER_MAX: u64 = 1000;
+/// The name of all memory of memfd_secret(2).
+const SECRET_MEMORY: &str = "/secretmem (deleted)";
 
 /// The obstacles to a move. `provided` are the mount points that a restore will provide.
 pub(super) fn judge(facts: &Facts, provided: &[PathBuf]) -> Vec<Blocker> {
+    // Such an init doesn't show the container's mounts, so that every file would seem to be outside.
+    if facts.root != Path::new("/") {
+        let condition = Condition::ChangedRoot(facts.root.clone());
+        return vec![Blocker::Process { process: facts.init.name.clone(), condition }];
+    }
     let mut blockers = mounts(&facts.mounts, provided);
     let members: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
     let inside: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
     let open: BTreeSet<u64> = sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
     for one in &facts.processes {
         blockers.extend(process(one, &facts.init, &members));
+        blockers.extend(conditions::conditions(one, facts));
         blockers.extend(one.descriptors.iter().filter_map(|fd| descriptor(one, fd, &inside)));
         blockers.extend(one.mappings.iter().filter_map(|mapping| mapped(one, mapping)));
     }
@@ -54,7 +68,7 @@ fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
 fn process(process: &Process, init: &Process, members: &BTreeSet<i32>) -> Vec<Blocker> {
     let name = || process.name.clone();
     let mut blockers = Vec::new();
-    if process.tracer != 0 {
+    if process.tracer != 0 && !members.contains(&process.tracer) {
         blockers.push(Blocker::Traced { process: name(), by: process.tracer });
     }
     // The init's parent is always outside of the container.
@@ -100,6 +114,21 @@ const CARRIED: [&str; 7] = ["eventfd", "eventpoll", "inotify", "signalfd", "time
 fn unsupported(fd: &Descriptor) -> Option<Object> {
     if fd.is_semaphore {
         return Some(Object::Semaphore);
+    }
+    if fd.link.starts_with("pipe:") && fd.flags & libc::O_DIRECT != 0 {
+        return Some(Object::PacketPipe);
+    }
+    if fd.is_unread_netlink {
+        return Some(Object::UnreadNetlink);
+    }
+    if fd.is_message_queue {
+        return Some(Object::MessageQueue { name: fd.link.clone() });
+    }
+    if fd.link == SECRET_MEMORY {
+        return Some(Object::SecretMemory);
+    }
+    if let Some(number) = fd.terminal.filter(|number| *number > TERMINAL_NUMBER_MAX) {
+        return Some(Object::Terminal { number });
     }
     if let Some(kind) = kernel_object(&fd.link) {
         return (!CARRIED.contains(&kind)).then(|| Object::Kernel { kind: kind.to_owned() });
@@ -176,6 +205,16 @@ fn mapped(process: &Process, mapping: &Mapping) -> Option<Blocker> {
     }
     if let Some(kind) = kernel_object(&mapping.link) {
         return refused(Object::Kernel { kind: kind.to_owned() });
+    }
+    if mapping.link == SECRET_MEMORY {
+        return refused(Object::SecretMemory);
+    }
+    // CRIU carries the mapped ring of a packet socket.
+    let is_ring = |fd: &Descriptor| {
+        fd.link == mapping.link && fd.socket.is_some_and(|socket| socket.family == libc::AF_PACKET)
+    };
+    if mapping.link.starts_with("socket:") && !process.descriptors.iter().any(is_ring) {
+        return refused(Object::TcpSocket);
     }
     match mapping.device {
         Some(device) if device.major != 1 => refused(Object::Device { path: mapping.link.clone() }),

@@ -5,19 +5,25 @@
 //! now. A blocker tells the user what is in the way, in which process, and what to do about it.
 //!
 //! - [`Report`], [`Blocker`]: what it says, as a value
+//! - [`glance`], [`confirm`], [`inspect_frozen`]: what has come about while the container was copied
 //! - [`Needs`], [`Offer`]: what the target must have
 //! - [`cpu`]: what programs may rely on of the processor
 //! - [`diag`]: connections that nobody has accepted, also to be looked for once the container is frozen
 
 pub mod cpu;
+mod database;
+pub mod deferred;
 pub mod diag;
 mod facts;
+mod frozen;
 mod judge;
 mod report;
 mod several;
 mod target;
 mod zombies;
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::thread;
@@ -27,9 +33,11 @@ use thiserror::Error;
 
 use crate::freezer::{Freezer, FreezerError};
 use crate::terminals;
+use crate::vfork;
 use diag::Waiting;
 use facts::{Facts, Process};
-pub use report::{Blocker, Name, Object, Report, Resource};
+pub use frozen::inspect_frozen;
+pub use report::{Blocker, Condition, Name, Object, Report, Resource};
 pub use several::{are_connected, open_twice};
 pub use target::{Needs, Offer, free_bytes};
 
@@ -63,13 +71,39 @@ pub enum PreflightError {
 /// # Errors
 /// When the container has ended, or can't be looked at.
 pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
-    let mut report = look(init, freezer, mounts)?;
+    lasting(|| {
+        let mut facts = gather(init, freezer)?;
+        add_slow_facts(&mut facts, freezer).map_err(|cause| PreflightError::Init { init, cause })?;
+        Ok(report(&facts, mounts))
+    })
+}
+
+/// Takes one quick look at a container that is about to be frozen. The look leaves out the size of the memory, the locks of
+/// others, and waiting connections. An obstacle that it finds may be gone in a moment: see [`confirm`].
+///
+/// # Errors
+/// When the container has ended, or can't be looked at.
+pub fn glance(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
+    Ok(report(&gather(init, freezer)?, mounts))
+}
+
+/// Repeats [`glance`], and reports the obstacles that last.
+///
+/// # Errors
+/// When the container has ended, or can't be looked at.
+pub fn confirm(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
+    lasting(|| glance(init, freezer, mounts))
+}
+
+/// Looks several times, and reports only the obstacles that every look has found.
+fn lasting(look: impl Fn() -> Result<Report, PreflightError>) -> Result<Report, PreflightError> {
+    let mut report = look()?;
     for _look in 1..LOOKS {
         if report.blockers.is_empty() {
             break;
         }
         thread::sleep(PAUSE);
-        let again = look(init, freezer, mounts)?;
+        let again = look()?;
         let stays = |blocker: &Blocker| report.blockers.iter().any(|before| before.is_still(blocker));
         report =
             Report { blockers: again.blockers.iter().filter(|now| stays(now)).cloned().collect(), ..again };
@@ -77,13 +111,13 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Repor
     Ok(report)
 }
 
-fn look(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
-    let facts = gather(init, freezer)?;
+fn report(facts: &Facts, mounts: &[PathBuf]) -> Report {
     let sum = |of: fn(&Process) -> u64| facts.processes.iter().map(of).sum();
-    let mut blockers = judge::judge(&facts, mounts);
+    let mut blockers = judge::judge(facts, mounts);
     blockers.extend(zombies::unrestorable(facts.processes.iter().map(|process| process.pid)));
     blockers.extend(of_terminals(&facts.processes));
-    Ok(Report {
+    let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    Report {
         blockers,
         processes: facts.processes.len(),
         resident_bytes: sum(|process| process.memory.total()),
@@ -92,7 +126,8 @@ fn look(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, Pref
         ghost_bytes: judge::ghost_bytes(&facts.processes),
         bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
         locker: judge::locker(&facts.processes),
-    })
+        deferring: descriptors.filter_map(|fd| Some(fd.deferring?.port)).collect(),
+    }
 }
 
 fn of_terminals(processes: &[Process]) -> Vec<Blocker> {
@@ -105,22 +140,41 @@ fn of_terminals(processes: &[Process]) -> Vec<Blocker> {
 
 fn gather(init: i32, freezer: &Freezer) -> Result<Facts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
+    let pids = freezer.pids()?;
+    let first = facts::process(init).map_err(failed)?;
+    // A process that has ended meanwhile is no obstacle.
+    let process = |pid: &i32| if *pid == init { Some(first.clone()) } else { facts::process(*pid).ok() };
     Ok(Facts {
-        init: facts::process(init).map_err(failed)?,
-        // A process that has ended meanwhile is no obstacle.
-        processes: freezer.pids()?.iter().filter_map(|pid| facts::process(*pid).ok()).collect(),
+        processes: pids.iter().filter_map(process).collect(),
+        init: first,
+        root: fs::read_link(format!("/proc/{init}/root")).map_err(failed)?,
+        sharing: vfork::sharing_for_good(&pids),
         mounts: facts::mounts(init).map_err(failed)?,
         unix: diag::unix_sockets(init).map_err(failed)?,
-        waiting: waiting(init).map_err(failed)?,
-        locks: facts::locks().map_err(failed)?,
-        limit_bytes: facts::limit(init, freezer.dir()).map_err(failed)?,
+        half_open: BTreeSet::new(),
+        cut_short: BTreeSet::new(),
+        waiting: Vec::new(),
+        locks: Vec::new(),
+        limit_bytes: None,
     })
+}
+
+/// Adds the facts that [`glance`] leaves out.
+fn add_slow_facts(facts: &mut Facts, freezer: &Freezer) -> io::Result<()> {
+    let init = facts.init.pid;
+    facts.locks = facts::locks()?;
+    facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
+    facts.limit_bytes = facts::limit(init, freezer.dir())?;
+    facts.half_open = diag::half_open_ports(init)?;
+    let handshakes = diag::handshakes(init)?;
+    facts.cut_short = handshakes.cut_short;
+    facts.waiting = still_waiting(init, handshakes.waiting)?;
+    Ok(())
 }
 
 /// The listening sockets at which the same connections wait at every look. A busy program always has some connections
 /// waiting.
-fn waiting(init: i32) -> io::Result<Vec<Waiting>> {
-    let mut waiting = diag::handshakes(init)?.waiting;
+fn still_waiting(init: i32, mut waiting: Vec<Waiting>) -> io::Result<Vec<Waiting>> {
     if waiting.is_empty() {
         return Ok(waiting);
     }

@@ -1,5 +1,6 @@
 //! The result of preflight: a value, and sentences for the user who asked for the move.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,8 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::terminals::Obstacle;
 
+mod condition;
 mod object;
 
+pub use condition::Condition;
 pub use object::Object;
 
 /// What was found out about a container.
@@ -33,6 +36,8 @@ pub struct Report {
     pub bits32: Option<Name>,
     /// A process with a file lock that CRIU may lose, if there is one. Older agents don't give such a lock back.
     pub locker: Option<Name>,
+    /// The ports of the listeners that have `TCP_DEFER_ACCEPT`.
+    pub deferring: BTreeSet<u16>,
 }
 
 /// A process, as the container's user knows it.
@@ -59,6 +64,13 @@ pub enum Blocker {
     OpenTwice {
         /// The pipe or file.
         path: PathBuf,
+    },
+    /// A process is in a condition in which it can't be moved.
+    Process {
+        /// The process.
+        process: Name,
+        /// The condition.
+        condition: Condition,
     },
     /// A process has an object open that CRIU can't carry.
     Descriptor {
@@ -297,7 +309,8 @@ impl Blocker {
                      share since a fork are made for each of them"
                 )
             }
-            Self::Descriptor { .. }
+            Self::Process { .. }
+            | Self::Descriptor { .. }
             | Self::Mapped { .. }
             | Self::OutsideFile { .. }
             | Self::Deleted { .. }
@@ -317,6 +330,7 @@ impl Blocker {
     /// What is in the way in one process. Empty for obstacles that aren't about a process.
     fn fact_of_process(&self) -> String {
         match self {
+            Self::Process { process, condition } => format!("{process} {condition}"),
             Self::Descriptor { process, fd, object } => format!("{process} uses {object} (descriptor {fd})"),
             Self::Mapped { process, object } => format!("{process} has {object} mapped"),
             Self::OutsideFile { process, fd, path } => {
@@ -369,6 +383,7 @@ impl Blocker {
     pub fn advice(&self) -> &'static str {
         match self {
             Self::Descriptor { object, .. } | Self::Mapped { object, .. } => object.advice(),
+            Self::Process { condition, .. } => condition.advice(),
             Self::InContainer { blocker, .. } => blocker.advice(),
             Self::OpenTwice { .. } => "let them talk over TCP, or through files with names",
             Self::OutsideFile { .. } => "start the container again without it",

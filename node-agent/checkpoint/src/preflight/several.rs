@@ -20,6 +20,7 @@ impl Report {
         self.shared_bytes += other.shared_bytes;
         self.huge_bytes += other.huge_bytes;
         self.ghost_bytes += other.ghost_bytes;
+        self.deferring.extend(other.deferring);
         self.bits32 = self.bits32.take().or(other.bits32);
         self.locker = self.locker.take().or(other.locker);
     }

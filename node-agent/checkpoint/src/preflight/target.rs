@@ -156,7 +156,7 @@ mod tests {
             huge_bytes: 0,
             ghost_bytes: 0,
             bits32: None,
-            locker: None,
+            ..Report::default()
         };
         Needs { checkpoint_bytes: 20, ..Needs::of(&report, &mounts, 50, "4.2.1") }
     }

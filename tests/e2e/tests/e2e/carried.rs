@@ -218,7 +218,7 @@ fn nothing_of_the_machine_is_taken_for_a_tasks_own() -> Result<()> {
         })?;
         let migration = cluster.migration_over(&cluster.migrate("jailed-0", &away)?)?;
         expect(&migration, "aborted")?;
-        ensure!(migration.failure.contains("open /dev/shm"), "{}", migration.failure);
+        ensure!(migration.failure.contains("has changed its root to /jail"), "{}", migration.failure);
         ensure!(cluster.running("jailed-0")?.restarts == 0, "it was restarted");
         cluster.audit()
     })

@@ -18,6 +18,7 @@ mod lifecycle;
 mod logs;
 mod migration;
 mod network;
+mod obstacles;
 mod operating;
 mod output;
 mod places;

@@ -59,7 +59,7 @@ fn stays(object: &str, says: &str) -> Result<()> {
 
 #[test]
 fn a_posix_message_queue_stays_and_says_so() -> Result<()> {
-    stays("mqueue", "/state open")
+    stays("mqueue", "the POSIX message queue /state")
 }
 
 #[test]

@@ -1,23 +1,28 @@
 //! Reads which files, sockets and other objects a process has open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
-use super::{Device, deleted_bytes, device};
-use crate::{locks, sockets, sys};
+use super::{Device, deleted_bytes, device, field};
+use crate::preflight::database;
+use crate::preflight::deferred::Deferring;
+use crate::{locks, sockets, sys, watches};
 
 /// The name of `EFD_SEMAPHORE` in fdinfo.
 const SEMAPHORE: &str = "eventfd-semaphore";
+/// The type of the file system of POSIX message queues (statfs(2)).
+const MESSAGE_QUEUES: FsWord = 0x1980_0202;
 
 /// What was found out about one descriptor.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) fd: i32,
     /// The descriptor's link in `/proc`.
@@ -36,6 +41,17 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) socket: Option<SocketFacts>,
     /// The file locks that are held through the descriptor.
     pub(in crate::preflight) locks: Vec<locks::Entry>,
+    /// The flags of open(2).
+    pub(in crate::preflight) flags: i32,
+    /// The number of the pseudoterminal whose master this is.
+    pub(in crate::preflight) terminal: Option<u64>,
+    /// The files that an inotify descriptor watches: the device as `major:minor`, and the inode.
+    pub(in crate::preflight) watched: BTreeSet<(String, u64)>,
+    pub(in crate::preflight) deferring: Option<Deferring>,
+    pub(in crate::preflight) is_unread_netlink: bool,
+    pub(in crate::preflight) is_message_queue: bool,
+    /// Whether the file is a database that a move would break, see [`database`].
+    pub(in crate::preflight) is_database: bool,
 }
 
 /// What was found out about a socket.
@@ -50,14 +66,7 @@ pub(in crate::preflight) struct SocketFacts {
 
 /// Everything that a process has open.
 pub(super) fn descriptors(pid: i32, base: &Path) -> io::Result<Vec<Descriptor>> {
-    let mut sockets: BTreeMap<i32, SocketFacts> = BTreeMap::new();
-    for (fd, socket) in sockets::sockets(pid)? {
-        let protocol = socket_protocol(&socket)?.map_or(0, |protocol| protocol.as_raw().get().cast_signed());
-        let family = i32::from(socket_domain(&socket)?.as_raw());
-        let kind = socket_type(&socket)?.as_raw().cast_signed();
-        let is_layered = sys::has_upper_protocol(socket.as_fd());
-        sockets.insert(fd, SocketFacts { family, kind, protocol, is_layered });
-    }
+    let sockets: BTreeMap<i32, OwnedFd> = sockets::sockets(pid)?.into_iter().collect();
     let mut found = Vec::new();
     for entry in fs::read_dir(base.join("fd"))? {
         let entry = entry?;
@@ -67,6 +76,9 @@ pub(super) fn descriptors(pid: i32, base: &Path) -> io::Result<Vec<Descriptor>> 
             continue;
         };
         let info = fs::read_to_string(base.join("fdinfo").join(entry.file_name())).unwrap_or_default();
+        let duplicate = sockets.get(&fd);
+        // The number may stand for another kind of file by now.
+        let socket = duplicate.and_then(|socket| socket_facts(socket).ok());
         found.push(Descriptor {
             fd,
             link: link.to_string_lossy().into_owned(),
@@ -77,17 +89,44 @@ pub(super) fn descriptors(pid: i32, base: &Path) -> io::Result<Vec<Descriptor>> 
                 && statvfs(entry.path()).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
             device: device(&meta),
             is_semaphore: number(&info, SEMAPHORE) == Some(1),
-            socket: sockets.get(&fd).copied(),
+            socket,
+            flags: field(&info, "flags").and_then(|flags| i32::from_str_radix(flags, 8).ok()).unwrap_or(0),
+            terminal: number(&info, "tty-index"),
+            watched: info.lines().filter_map(watched).collect(),
+            deferring: duplicate.and_then(Deferring::of),
+            is_unread_netlink: socket.is_some_and(|socket| socket.family == libc::AF_NETLINK)
+                && duplicate.is_some_and(is_readable),
+            is_message_queue: meta.is_file()
+                && statfs(entry.path()).is_ok_and(|system| system.f_type == MESSAGE_QUEUES),
+            is_database: database::would_break(pid, fd, &meta),
             locks: locks::Entry::of_descriptor(&info).collect(),
         });
     }
     Ok(found)
 }
 
-/// A field of `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
+fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
+    Ok(SocketFacts {
+        family: i32::from(socket_domain(socket)?.as_raw()),
+        kind: socket_type(socket)?.as_raw().cast_signed(),
+        protocol: socket_protocol(socket)?.map_or(0, |protocol| protocol.as_raw().get().cast_signed()),
+        is_layered: sys::has_upper_protocol(socket.as_fd()),
+    })
+}
+
+fn is_readable(socket: &OwnedFd) -> bool {
+    let mut asked = [PollFd::new(socket, PollFlags::IN)];
+    poll(&mut asked, Some(&Timespec::default())).is_ok() && asked[0].revents().contains(PollFlags::IN)
+}
+
+/// The file of one watch. The kernel keeps the minor number of a device in the lowest 20 bits.
+fn watched(line: &str) -> Option<(String, u64)> {
+    watches::inode(line).map(|(device, inode)| (format!("{}:{}", device >> 20, device & 0xf_ffff), inode))
+}
+
+/// A number in `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
 fn number(info: &str, name: &str) -> Option<u64> {
-    let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    value.trim().parse().ok()
+    field(info, name)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@ fn sample(pid: i32) -> Process {
         parent: 101,
         session: 1,
         tracer: 0,
+        has_many_signals: false,
+        open_files_max: None,
         bits32: false,
         memory: Memory::default(),
         huge_bytes: 0,
@@ -22,18 +24,7 @@ fn sample(pid: i32) -> Process {
 }
 
 fn open(link: &str) -> Descriptor {
-    Descriptor {
-        fd: 3,
-        link: link.into(),
-        mount: 7,
-        file: (1, 1),
-        deleted_bytes: None,
-        is_replaced: false,
-        device: None,
-        is_semaphore: false,
-        socket: None,
-        locks: Vec::new(),
-    }
+    Descriptor { fd: 3, link: link.into(), mount: 7, file: (1, 1), ..Descriptor::default() }
 }
 
 /// Process 5 with something open; its container has one mount and no one else.
@@ -41,6 +32,10 @@ fn container(descriptors: Vec<Descriptor>) -> Facts {
     let root = Mount { id: 7, point: "/".into(), kind: "overlay".into(), device: "0:40".into() };
     Facts {
         init: sample(101),
+        root: "/".into(),
+        sharing: BTreeSet::new(),
+        half_open: BTreeSet::new(),
+        cut_short: BTreeSet::new(),
         processes: vec![sample(101), Process { descriptors, ..sample(105) }],
         mounts: vec![root],
         unix: BTreeMap::new(),
@@ -74,6 +69,7 @@ fn descriptors() {
         ),
         ("anon_inode:[perf_event]", "type perf_event"),
         ("anon_inode:bpf-prog", "type bpf-prog"),
+        ("/secretmem (deleted)", "uses secret memory"),
         ("anon_inode:[userfaultfd]", "type userfaultfd"),
     ] {
         check_descriptor(open(refused), Some(says));

@@ -31,6 +31,24 @@ pub enum Object {
     Semaphore,
     /// A TCP socket on which the kernel speaks another protocol (`TCP_ULP`). CRIU would make a socket without it.
     Layered,
+    /// A pipe made with `O_DIRECT`, which keeps the borders between writes.
+    PacketPipe,
+    /// A TCP socket. It is in the way only if it is mapped.
+    TcpSocket,
+    /// A netlink socket with messages that nobody has read.
+    UnreadNetlink,
+    /// A pseudoterminal with a higher number than CRIU knows.
+    Terminal {
+        /// The number in `/dev/pts`.
+        number: u64,
+    },
+    /// A queue of mq_overview(7).
+    MessageQueue {
+        /// The queue's name.
+        name: String,
+    },
+    /// Memory of memfd_secret(2), which no other process can read.
+    SecretMemory,
 }
 
 impl fmt::Display for Object {
@@ -41,6 +59,14 @@ impl fmt::Display for Object {
                 write!(f, "a socket of address family {family}, type {kind}, protocol {protocol}")
             }
             Self::Device { path } => write!(f, "the device {path}"),
+            Self::PacketPipe => f.write_str("a pipe made with O_DIRECT"),
+            Self::TcpSocket => f.write_str("a TCP socket"),
+            Self::UnreadNetlink => f.write_str("a netlink socket with unread messages"),
+            Self::Terminal { number } => {
+                write!(f, "the terminal /dev/pts/{number}, whose number is too high")
+            }
+            Self::MessageQueue { name } => write!(f, "the POSIX message queue {name}"),
+            Self::SecretMemory => f.write_str("secret memory (memfd_secret)"),
             Self::Semaphore => f.write_str("an eventfd made with EFD_SEMAPHORE"),
             Self::Layered => {
                 f.write_str("a TCP socket with a protocol of the kernel's on top (kTLS or another)")
@@ -59,13 +85,18 @@ impl Object {
             Self::Socket { protocol: libc::IPPROTO_MPTCP, .. } => {
                 "switch MPTCP off in the program (for Go: GODEBUG=multipathtcp=0)"
             }
-            Self::Semaphore => "let the program close it, or make it without that flag",
+            Self::TcpSocket => "switch receiving without a copy (TCP_ZEROCOPY_RECEIVE) off in the program",
+            Self::UnreadNetlink => "let the program read the messages, or close the socket",
+            Self::Semaphore | Self::PacketPipe => "let the program close it, or make it without that flag",
             Self::Layered => {
                 "switch the kernel's TLS off in the program (for nginx: no ssl_conf_command Options KTLS)"
             }
-            Self::Kernel { .. } | Self::Socket { .. } | Self::Device { .. } => {
-                "this can't be moved; let the program close it first"
-            }
+            Self::Kernel { .. }
+            | Self::Socket { .. }
+            | Self::Device { .. }
+            | Self::Terminal { .. }
+            | Self::MessageQueue { .. }
+            | Self::SecretMemory => "this can't be moved; let the program close it first",
         }
     }
 }

@@ -1,0 +1,59 @@
+//! Decides from the facts which processes are in a condition that prevents a move. Pure.
+
+use crate::preflight::deferred::DEFER_SECONDS_MAX;
+use crate::preflight::facts::{Descriptor, Facts, Process};
+use crate::preflight::report::{Blocker, Condition};
+
+/// How many signals may be queued.
+pub(in crate::preflight) const QUEUED_SIGNALS_MAX: u64 = 10_000;
+/// How many free descriptors a process needs. CRIU opens three in it during a dump, and a restore needs one more.
+const FREE_DESCRIPTORS_MIN: u64 = 4;
+
+pub(super) fn conditions(process: &Process, facts: &Facts) -> Vec<Blocker> {
+    let tracer = facts.processes.iter().find(|other| other.pid == process.tracer);
+    let of_process = [
+        tracer.map(|tracer| Condition::TracedWithin(tracer.name.clone())),
+        facts.sharing.contains(&process.pid).then_some(Condition::SharedMemory),
+        process.has_many_signals.then_some(Condition::QueuedSignals(QUEUED_SIGNALS_MAX)),
+        no_descriptors(process),
+    ];
+    let of_descriptors = process.descriptors.iter().flat_map(|fd| {
+        [
+            fd.is_database.then(|| Condition::Database(fd.link.clone().into())),
+            deleted_watch(fd, facts),
+            silent_client(fd, facts),
+            (fd.socket.is_some() && facts.cut_short.contains(&fd.file.1))
+                .then_some(Condition::ClosedSender(fd.fd)),
+        ]
+    });
+    let all = of_process.into_iter().chain(of_descriptors).flatten();
+    all.map(|condition| Blocker::Process { process: process.name.clone(), condition }).collect()
+}
+
+fn no_descriptors(process: &Process) -> Option<Condition> {
+    let limit = process.open_files_max?;
+    let taken = process.descriptors.iter().filter(|fd| u64::from(fd.fd.unsigned_abs()) < limit).count();
+    (taken as u64 + FREE_DESCRIPTORS_MIN > limit).then_some(Condition::NoDescriptors(limit))
+}
+
+/// The kernel ends the watch of a deleted file when nobody uses the file any more. So the file is looked for among the open ones.
+fn deleted_watch(inotify: &Descriptor, facts: &Facts) -> Option<Condition> {
+    if inotify.watched.is_empty() {
+        return None;
+    }
+    // A watch names the device of the mount. On an overlay, stat(2) may name another device.
+    let is_watched = |fd: &&Descriptor| {
+        let mount = facts.mounts.iter().find(|mount| mount.id == fd.mount);
+        // In a volume CRIU finds the file by its handle.
+        let mount = mount.filter(|mount| ["overlay", "tmpfs"].contains(&mount.kind.as_str()));
+        mount.is_some_and(|mount| inotify.watched.contains(&(mount.device.clone(), fd.file.1)))
+    };
+    let open = facts.processes.iter().flat_map(|process| &process.descriptors);
+    let file = open.filter(|fd| fd.deleted_bytes.is_some()).find(is_watched)?;
+    Some(Condition::DeletedWatch(file.link.trim_end_matches(" (deleted)").into()))
+}
+
+fn silent_client(listener: &Descriptor, facts: &Facts) -> Option<Condition> {
+    let deferring = listener.deferring.filter(|deferring| deferring.seconds > DEFER_SECONDS_MAX)?;
+    facts.half_open.contains(&deferring.port).then_some(Condition::SilentClient(deferring.port))
+}

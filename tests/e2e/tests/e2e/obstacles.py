@@ -1,0 +1,207 @@
+"""Programs that are hard to move. The arguments name the functions to run.
+
+Each function takes hold of something, and then yields. If it goes on after that, it checks what it holds once in each round.
+"""
+import ctypes, fcntl, itertools, mmap, os, resource, signal, socket, sqlite3, sys, threading, time
+
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+BLOCK = bytes(range(256)) * 256
+kept = []
+
+
+def child(work):
+    pid = os.fork()
+    if pid == 0:
+        try:
+            work()
+        finally:
+            os._exit(1)
+    return pid
+
+
+def connection(host="127.0.0.1"):
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as server:
+        return socket.create_connection(server.getsockname()[:2]), server.accept()[0]
+
+
+def stream(host, pause):
+    """Numbered blocks go over loopback. If the reader pauses, the sender always has unsent data."""
+    sender, receiver = connection(host)
+    numbered = lambda: (number.to_bytes(8, "big") + BLOCK for number in itertools.count())
+    child(lambda: any(sender.sendall(block) or time.sleep(pause) for block in numbered()))
+    reader = receiver.makefile("rb")
+    for number, block in enumerate(numbered()):
+        assert reader.read(len(block)) == block
+        if number % 50 == 0:
+            yield
+
+
+def loopback():
+    asks, answers = connection()
+    asks.sendall(b"last")
+    asks.shutdown(socket.SHUT_WR)
+    for _ in zip(stream("127.0.0.1", 0), stream("::1", 0), stream("127.0.0.1", 0.003)):
+        answers.sendall(b"x")
+        assert (asks.recv(1), answers.recv(9, socket.MSG_PEEK | socket.MSG_WAITALL)) == (b"x", b"last")
+        yield
+
+
+def locks():
+    """A daemon has inherited a lock from a parent that has ended. Another lock is on a mapped file of the writable layer."""
+    inherited, mapped = open("/tmp/inherited", "w"), open("/tmp/mapped", "w+")
+    os.waitpid(child(lambda: fcntl.flock(inherited, fcntl.LOCK_EX)), 0)
+    mapped.truncate(4096)
+    kept.append(mmap.mmap(mapped.fileno(), 4096))
+    fcntl.lockf(mapped, fcntl.LOCK_EX, 1, 120)
+    while True:
+        assert all("WRITE" in open(f"/proc/self/fdinfo/{file.fileno()}").read() for file in (inherited, mapped))
+        yield
+
+
+def closed_peers():
+    pairs = [socket.socketpair(type=kind) for kind in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET, socket.SOCK_DGRAM)]
+    for _, peer in pairs:
+        peer.send(b"last")
+        peer.close()
+    while True:
+        assert all(end.recv(9, socket.MSG_PEEK) == b"last" for end, _ in pairs)
+        yield
+
+
+def spawns():
+    """Three processes are nearly always in vfork(2): each child opens a FIFO before it becomes its program."""
+    def spawn(fifo):
+        while True:
+            pid = os.posix_spawn("/bin/true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, fifo, os.O_RDONLY, 0)])
+            assert os.waitpid(pid, 0)[1] == 0
+
+    def let_pass():
+        for fifo in itertools.cycle(fifos):
+            os.close(os.open(fifo, os.O_RDWR))
+            time.sleep(0.01)
+
+    fifos = [f"/tmp/fifo-{number}" for number in range(3)]
+    for fifo in fifos:
+        os.mkfifo(fifo)
+        child(lambda: spawn(fifo))
+    child(let_pass)
+    while True:
+        assert os.waitpid(-1, os.WNOHANG) == (0, 0)
+        yield
+
+
+def silent_client(seconds=7):
+    """The client connects when /tmp/connect appears, and speaks when /tmp/speak appears."""
+    server = socket.create_server(("127.0.0.1", 7070))
+    server.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, seconds)
+    child(lambda: (peer := server.accept()[0]).send(peer.recv(1)) and time.sleep(9999))
+    while seconds < 60 and not os.path.exists("/tmp/connect"):
+        yield
+    client = socket.create_connection(("127.0.0.1", 7070))
+    while not os.path.exists("/tmp/speak"):
+        yield
+    client.send(b"x")
+    assert client.recv(1) == b"x"
+
+
+def long_silence():
+    return silent_client(600)
+
+
+def closed_sender():
+    sender, receiver = connection()
+    sender.setblocking(False)
+    sender.send(BLOCK * 64)
+    sender.close()
+    kept.append(receiver)
+
+
+def database(path="/tmp/rows.db"):
+    kept.append(sqlite3.connect(path))
+    kept[-1].execute("create table rows(number)")
+
+
+def packet_pipe():
+    os.pipe2(os.O_DIRECT)
+
+
+def mapped_socket():
+    kept.append(connection())
+    libc.mmap(None, ctypes.c_size_t(4096), mmap.PROT_READ, mmap.MAP_SHARED, kept[-1][0].fileno(), ctypes.c_long(0))
+
+
+def shared_memory():
+    CLONE_VM = 0x100
+    kept.append(ctypes.create_string_buffer(65536))
+    libc.clone(libc.pause, ctypes.byref(kept[-1], 65000), CLONE_VM | signal.SIGCHLD, None)
+
+
+def netlink():
+    kept.append(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW))
+    # An empty message that asks for an acknowledgement.
+    kept[-1].send(bytes([16, 0, 0, 0, 1, 0, 5, 0]) + bytes(8))
+
+
+def terminal():
+    terminals = [os.open("/dev/ptmx", os.O_RDWR) for _ in range(1002)]
+    for fd in terminals[:-1]:
+        os.close(fd)
+
+
+def message_queue():
+    libc.mq_open(b"/queue", os.O_CREAT | os.O_RDWR, 0o600, None)
+
+
+def tracer():
+    PTRACE_SEIZE = 0x4206
+    libc.ptrace(PTRACE_SEIZE, child(signal.pause), None, None)
+
+
+def signals():
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
+    for _ in range(10_001):
+        signal.pthread_kill(threading.get_ident(), signal.SIGRTMIN)
+
+
+def no_files(limit=0):
+    child(lambda: os.closerange(3, 99) or resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit)) or signal.pause())
+
+
+def few_files():
+    no_files(7)
+
+
+def deleted_watch(path="/tmp/watched"):
+    kept.append(open(path, "w"))
+    libc.inotify_add_watch(libc.inotify_init(), path.encode(), 2)
+    os.remove(path)
+
+
+def in_volume():
+    deleted_watch("/data/watched")
+    database("/data/rows.db")
+    rows = kept[-1]
+    while True:
+        rows.executescript("pragma synchronous=off; insert into rows values(1)")
+        yield
+
+
+def late_ghost():
+    while not os.path.exists("/tmp/ghost"):
+        yield
+    fd = os.open("/tmp/ghost", os.O_RDWR)
+    os.remove("/tmp/ghost")
+    os.posix_fallocate(fd, 0, 257 << 20)
+
+
+def changed_root():
+    os.chroot("/tmp")
+
+
+checks = [globals()[name]() or iter(()) for name in sys.argv[1:]]
+for number in itertools.count():
+    for check in checks:
+        next(check, None)
+    print(number, flush=True)
+    time.sleep(0.1)

@@ -1,0 +1,150 @@
+//! Programs that are hard to move (`obstacles.py`) move unharmed, or are refused by name before they stand still.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::faults::{Action, Point};
+use dray_e2e::wait;
+use serde_json::json;
+use std::io::Read;
+use std::process::Stdio;
+use std::time::Duration;
+
+const TWO: Size = Size { schedulers: 1, nodes: 2 };
+const SOON: Duration = Duration::from_secs(30);
+
+#[test]
+fn local_connections_locks_and_spawning_survive_moves_and_crashes() -> Result<()> {
+    with("hard", TWO, |cluster| {
+        cluster.import("python")?;
+        let cases =
+            ["few_files", "loopback", "locks", "closed_peers", "spawns", "silent_client", "in_volume"];
+        let task = &start(cluster, "hard", &cases)?;
+        for step in ["nothing", "connect", "speak"] {
+            touch(cluster, task, step)?;
+            cluster.moved(task, &nodes(cluster, task)?.1)?;
+            goes_on(cluster, task)?;
+        }
+        for point in [Point::SourceFrozen, Point::TargetRestoring] {
+            let (source, target) = nodes(cluster, task)?;
+            let node = if point.is_sources() { &source } else { &target };
+            let failpoint = cluster.failpoint(node, point, Action::Pause)?;
+            let migration = cluster.migrate(task, &target)?;
+            failpoint.reached()?;
+            cluster.kill(node)?;
+            drop(failpoint);
+            cluster.up()?;
+            println!("killed at {point:?}: {}", cluster.migration_over(&migration)?.phase);
+            goes_on(cluster, task).with_context(|| format!("after a crash at {point:?}"))?;
+        }
+        Ok(())
+    })
+}
+
+/// Functions of `obstacles.py`, and what the dry run says of each.
+const REFUSED: [(&str, &str); 13] = [
+    ("no_files", "its limit of 0 open files"),
+    ("long_silence", "a silent client at port 7070"),
+    ("tracer", "traced by process 1 (python3) of the container"),
+    ("closed_sender", "a local TCP peer that is closed"),
+    ("database", "the SQLite database /tmp/rows.db open outside of a volume"),
+    ("packet_pipe", "a pipe made with O_DIRECT"),
+    ("mapped_socket", "has a TCP socket mapped"),
+    ("shared_memory", "shares all of its memory"),
+    ("netlink", "a netlink socket with unread messages"),
+    ("terminal", "the terminal /dev/pts/1001"),
+    ("message_queue", "the POSIX message queue /queue"),
+    ("signals", "has queued signals"),
+    ("deleted_watch", "process 1 (python3) watches the deleted file /tmp/watched"),
+];
+
+#[test]
+fn obstacles_are_named_before_the_freeze() -> Result<()> {
+    with("named", TWO, |cluster| {
+        cluster.import("python")?;
+        dry_run_names(cluster, "all", &REFUSED)?;
+        dry_run_names(cluster, "jail", &[("changed_root", "has changed its root to /tmp")])?;
+        let task = &start(cluster, "late", &["late_ghost"])?;
+        let shell = ["exec", task, "--", "sh", "-c"];
+        let mut exec = comes_during_the_copy(cluster, task, "from outside (exec)", || {
+            let mut command = cluster.command(&shell)?;
+            let mut exec = command
+                .arg("echo; until [ -e /tmp/end ]; do sleep 1; done")
+                .stdout(Stdio::piped())
+                .spawn()?;
+            exec.stdout.as_mut().context("no pipe")?.read_exact(&mut [0])?;
+            Ok(exec)
+        })?;
+        touch(cluster, task, "end")?;
+        ensure!(exec.wait()?.success(), "the command was harmed");
+        comes_during_the_copy(cluster, task, "the deleted file /tmp/ghost", || touch(cluster, task, "ghost"))
+    })
+}
+
+fn dry_run_names(cluster: &Cluster, name: &str, cases: &[(&str, &str)]) -> Result<()> {
+    let task = start(cluster, name, &cases.iter().map(|(case, _)| *case).collect::<Vec<_>>())?;
+    let output = cluster.ctl_output(&["migrate", &task, "--dry-run"], b"")?;
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let missing: Vec<_> = cases.iter().filter(|(_, says)| !said.contains(says)).collect();
+    ensure!(missing.is_empty() && !said.contains("outside of the container"), "{missing:?}: {said}");
+    Ok(())
+}
+
+/// Makes an obstacle when the task has been copied. The move must be refused without a freeze.
+fn comes_during_the_copy<T>(
+    cluster: &Cluster,
+    task: &str,
+    says: &str,
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let (source, target) = nodes(cluster, task)?;
+    let copied = cluster.failpoint(&source, Point::SourceConverged, Action::Pause)?;
+    let thawing = cluster.failpoint(&source, Point::SourceThawing, Action::Pause)?;
+    let migration = cluster.migrate(task, &target)?;
+    copied.reached()?;
+    let made = make()?;
+    drop(copied);
+    let failure = cluster.migration_over(&migration)?.failure;
+    ensure!(failure.contains(says) && !thawing.is_reached(), "{failure}");
+    goes_on(cluster, task).map(|()| made)
+}
+
+/// Makes a file in `/tmp`, and waits until the program has seen it.
+fn touch(cluster: &Cluster, task: &str, name: &str) -> Result<()> {
+    cluster.ctl(&["exec", task, "--", "sh", "-c", &format!(": >/tmp/{name}")])?;
+    goes_on(cluster, task)
+}
+
+/// Starts a task that runs these functions, and returns its name.
+fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
+    let container = json!({
+        "name": "main", "image": "python:3.11", "user": "0",
+        "command": ["/usr/bin/python3", "-c", include_str!("obstacles.py")], "args": cases,
+        "volumes": [{"name": "data", "mountPath": "/data", "size": "16Mi"}],
+    });
+    let spec = json!({
+        "kind": "service", "migration": {"downtimeBudget": "5s"},
+        "template": {"stopGrace": "0s", "restart": {"mode": "never"}, "containers": [container]},
+    });
+    let manifest =
+        json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec});
+    cluster.apply(&manifest.to_string())?;
+    let task = format!("{name}-0");
+    goes_on(cluster, &task).map(|()| task)
+}
+
+/// Waits for five more rounds of checks. They read more from a connection than its buffers hold.
+fn goes_on(cluster: &Cluster, task: &str) -> Result<()> {
+    let mut first = None;
+    wait::until(&format!("{task} to go on"), SOON, || {
+        let log = cluster.ctl(&["logs", task, "--tail", "12"])?;
+        let round: u32 = log.lines().last().and_then(|line| line.parse().ok()).context(log)?;
+        Ok((round >= *first.get_or_insert(round) + 5).then_some(()))
+    })
+}
+
+/// The task's node, and the other one.
+fn nodes(cluster: &Cluster, task: &str) -> Result<(String, String)> {
+    let home = cluster.task(task)?.node;
+    let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
+    Ok((home, away))
+}
