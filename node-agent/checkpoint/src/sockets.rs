@@ -1,14 +1,19 @@
-//! Heals a container's TCP sockets after CRIU was killed.
+//! What a move needs of a container's TCP sockets, beside CRIU.
 //!
-//! While CRIU waits in `post-dump`, the container's TCP sockets are in repair mode. CRIU ends that mode when it is told to
+//! **After a restore.** A restored socket asks its peer what it has received, and sends on when it hears the answer. Within a task
+//! that question is dropped (see [`crate::loopback`]), and waiting data would wait for TCP's timers. So the socket asks again.
+//!
+//! **After CRIU was killed.** While CRIU waits in `post-dump`, the container's TCP sockets are in repair mode. CRIU ends that mode when it is told to
 //! abort. If it is killed instead, the first segment after a thaw resets the connection. As long as the container is
 //! frozen, another process can still end the mode.
 
 use std::fs;
 use std::io;
+use std::net::TcpStream;
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::errno::Errno;
+use rustix::net::sockopt::{set_socket_reuseaddr, socket_reuseaddr};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use thiserror::Error;
 
@@ -63,6 +68,37 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
     Ok(healed)
 }
 
+/// Lets data flow at once that waits in a restored container for a peer within the same task.
+///
+/// # Errors
+/// When a process's sockets can't be reached.
+pub fn wake_local_senders(freezer: &Freezer) -> Result<(), SocketError> {
+    for pid in freezer.pids().map_err(SocketError::List)? {
+        for (_, socket) in sockets(pid).map_err(|cause| SocketError::Fetch { pid, cause })? {
+            let socket = TcpStream::from(socket);
+            // Sockets of other kinds answer with errors.
+            if waits_for_local_peer(&socket).unwrap_or(false) {
+                let _other_kind = ask_for_acknowledgement(&socket);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn waits_for_local_peer(socket: &TcpStream) -> io::Result<bool> {
+    let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
+    Ok((peer == own || peer.is_loopback() || own.is_loopback())
+        && sys::unacknowledged_bytes(socket.as_fd())? > 0)
+}
+
+fn ask_for_acknowledgement(socket: &impl AsFd) -> io::Result<()> {
+    // A socket that leaves repair mode sends a window probe, even if it wasn't in that mode. The peer answers with an
+    // acknowledgement. But the socket also forgets that its address may be used again.
+    let may_reuse = socket_reuseaddr(socket)?;
+    sys::leave_repair(socket.as_fd())?;
+    Ok(set_socket_reuseaddr(socket, may_reuse)?)
+}
+
 /// Duplicates of all sockets of a process, with the numbers of its descriptors. A process that has ended has none.
 pub(crate) fn sockets(pid: i32) -> io::Result<Vec<(i32, OwnedFd)>> {
     let Some(target) = Pid::from_raw(pid) else { return Ok(Vec::new()) };
@@ -99,4 +135,33 @@ fn socket_numbers(pid: i32) -> io::Result<Vec<i32>> {
         );
     }
     Ok(numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::net::sockopt::set_tcp_quickack;
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+
+    /// Sends something that the peer doesn't acknowledge by itself at once. Returns whether it has when asked.
+    fn is_acknowledged_when_asked() -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        set_socket_reuseaddr(&client, true).unwrap();
+        let (server, _) = listener.accept().unwrap();
+        set_tcp_quickack(&server, false).unwrap();
+        client.write_all(b"hello").unwrap();
+        let before = sys::unacknowledged_bytes(client.as_fd()).unwrap();
+        ask_for_acknowledgement(&client).unwrap();
+        assert!(socket_reuseaddr(&client).unwrap());
+        before == 5 && sys::unacknowledged_bytes(client.as_fd()).unwrap() == 0
+    }
+
+    #[test]
+    fn a_peer_acknowledges_when_asked() {
+        // On a busy machine, the 40 ms after which it acknowledges by itself may have passed.
+        let count = (0..20).filter(|_| is_acknowledged_when_asked()).count();
+        assert!(count > 10, "only {count} of 20");
+    }
 }

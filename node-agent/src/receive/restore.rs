@@ -5,7 +5,7 @@ use super::fetch::fetch;
 use super::inbox::Received;
 use crate::clock::Clock;
 use crate::failpoint;
-use crate::instance::{Member, live, members, runtime_id};
+use crate::instance::{Member, active, live, members, runtime_id};
 use crate::life::{Packets, connect, give_back, init_of, let_ping, watch_companion, watch_when};
 use crate::machine::Machine;
 use crate::probe::{remember, standing};
@@ -13,7 +13,8 @@ use crate::transfer::Note;
 use agent_core::Event;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use container_checkpoint::criu::QuickMoves;
-use container_checkpoint::{SealedStore, loopback};
+use container_checkpoint::sockets::wake_local_senders;
+use container_checkpoint::{Freezer, SealedStore, loopback};
 use container_network::{Incoming, NetNs, Outgoing, add_own_address};
 use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Process};
 use dray_model::assignment::TaskAssignment;
@@ -166,6 +167,7 @@ impl Ready {
         target.machine.blocking(move |_| loopback::open(namespace).context("open its loopback link")).await?;
         clock.lap("restore processes");
         find_peers(&target.machine, pid);
+        wake_senders(&target.machine, id);
         tokio::spawn({
             let machine = target.machine.clone();
             async move { let_ping(&machine, init).await }
@@ -299,6 +301,22 @@ fn find_peers(machine: &Machine, pid: i32) {
                 pid,
                 "look for the peers of a restored task, whose first packets to them will wait: {error:#}"
             );
+        }
+    });
+}
+
+/// Lets the data flow that waits in connections within the task. Nobody waits for this: TCP's timers would do it, too.
+fn wake_senders(machine: &Machine, id: &InstanceId) {
+    let (machine, id) = (machine.clone(), id.clone());
+    tokio::task::spawn_blocking(move || {
+        let wake = |member: &Member| {
+            let cgroup = machine.cgroups.instance(&runtime_id(member));
+            let freezer =
+                Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?)?;
+            Ok(wake_local_senders(&freezer)?)
+        };
+        if let Err(error) = active(&machine, &id).and_then(|members| members.iter().try_for_each(wake)) {
+            tracing::debug!(instance = %id, "wake the connections within a restored task: {error:#}");
         }
     });
 }

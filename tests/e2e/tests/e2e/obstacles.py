@@ -178,8 +178,11 @@ def deleted_watch(path="/tmp/watched"):
     os.remove(path)
 
 
-def in_volume():
+def watch_in_volume():
     deleted_watch("/data/watched")
+
+
+def in_volume():
     database("/data/rows.db")
     rows = kept[-1]
     while True:

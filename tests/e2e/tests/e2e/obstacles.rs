@@ -41,7 +41,7 @@ fn local_connections_locks_and_spawning_survive_moves_and_crashes() -> Result<()
 }
 
 /// Functions of `obstacles.py`, and what the dry run says of each.
-const REFUSED: [(&str, &str); 13] = [
+const REFUSED: [(&str, &str); 14] = [
     ("no_files", "its limit of 0 open files"),
     ("long_silence", "a silent client at port 7070"),
     ("tracer", "traced by process 1 (python3) of the container"),
@@ -55,6 +55,7 @@ const REFUSED: [(&str, &str); 13] = [
     ("message_queue", "the POSIX message queue /queue"),
     ("signals", "has queued signals"),
     ("deleted_watch", "process 1 (python3) watches the deleted file /tmp/watched"),
+    ("watch_in_volume", "watches the deleted file /data/watched"),
 ];
 
 #[test]

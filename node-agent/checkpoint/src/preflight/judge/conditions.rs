@@ -44,8 +44,6 @@ fn deleted_watch(inotify: &Descriptor, facts: &Facts) -> Option<Condition> {
     // A watch names the device of the mount. On an overlay, stat(2) may name another device.
     let is_watched = |fd: &&Descriptor| {
         let mount = facts.mounts.iter().find(|mount| mount.id == fd.mount);
-        // In a volume CRIU finds the file by its handle.
-        let mount = mount.filter(|mount| ["overlay", "tmpfs"].contains(&mount.kind.as_str()));
         mount.is_some_and(|mount| inotify.watched.contains(&(mount.device.clone(), fd.file.1)))
     };
     let open = facts.processes.iter().flat_map(|process| &process.descriptors);
