@@ -57,7 +57,8 @@ pub enum SocketError {
 pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
     let mut healed = 0;
     for pid in freezer.pids().map_err(SocketError::List)? {
-        for (fd, socket) in sockets(pid).map_err(|cause| SocketError::Fetch { pid, cause })? {
+        for socket in sockets(pid)? {
+            let (fd, socket) = socket?;
             // Sockets of other kinds answer with an error, because they don't know the option.
             if sys::is_in_repair(socket.as_fd()).unwrap_or(false) {
                 sys::leave_repair(socket.as_fd()).map_err(|cause| SocketError::Leave { pid, fd, cause })?;
@@ -74,8 +75,8 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
 /// When a process's sockets can't be reached.
 pub fn wake_local_senders(freezer: &Freezer) -> Result<(), SocketError> {
     for pid in freezer.pids().map_err(SocketError::List)? {
-        for (_, socket) in sockets(pid).map_err(|cause| SocketError::Fetch { pid, cause })? {
-            let socket = TcpStream::from(socket);
+        for socket in sockets(pid)? {
+            let socket = TcpStream::from(socket?.1);
             // Sockets of other kinds answer with errors.
             if waits_for_local_peer(&socket).unwrap_or(false) {
                 let _other_kind = ask_for_acknowledgement(&socket);
@@ -99,24 +100,34 @@ fn ask_for_acknowledgement(socket: &impl AsFd) -> io::Result<()> {
     Ok(set_socket_reuseaddr(socket, may_reuse)?)
 }
 
-/// Duplicates of all sockets of a process, with the numbers of its descriptors. A process that has ended has none.
-pub(crate) fn sockets(pid: i32) -> io::Result<Vec<(i32, OwnedFd)>> {
-    let Some(target) = Pid::from_raw(pid) else { return Ok(Vec::new()) };
-    let process = match pidfd_open(target, PidfdFlags::empty()) {
-        Ok(process) => process,
-        Err(rustix::io::Errno::SRCH) => return Ok(Vec::new()),
-        Err(errno) => return Err(errno.into()),
-    };
-    let mut found = Vec::new();
-    for fd in socket_numbers(pid)? {
-        match pidfd_getfd(process.as_fd(), fd, PidfdGetfdFlags::empty()) {
-            Ok(socket) => found.push((fd, socket)),
-            // The process isn't frozen and has closed the socket meanwhile, or it has ended.
-            Err(rustix::io::Errno::BADF | rustix::io::Errno::SRCH) => {}
-            Err(errno) => return Err(errno.into()),
-        }
+/// Duplicates of all sockets of a process, with the numbers of its descriptors. They are made one by one, because the process may
+/// have more sockets than we may have descriptors.
+fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), SocketError>>, SocketError> {
+    let failed = move |cause| SocketError::Fetch { pid, cause };
+    let (owner, numbers) = (Owner::open(pid).map_err(failed)?, socket_numbers(pid).map_err(failed)?);
+    let duplicate = move |fd| Ok(owner.duplicate(fd).map_err(failed)?.map(|socket| (fd, socket)));
+    Ok(numbers.into_iter().map(duplicate).filter_map(Result::transpose))
+}
+
+/// A process whose descriptors we duplicate. It may have ended.
+pub(crate) struct Owner(Option<OwnedFd>);
+
+impl Owner {
+    pub(crate) fn open(pid: i32) -> io::Result<Self> {
+        unless_gone(Pid::from_raw(pid).map(|pid| pidfd_open(pid, PidfdFlags::empty()))).map(Self)
     }
-    Ok(found)
+
+    /// Returns `None` if the process has closed the descriptor meanwhile, or has ended.
+    pub(crate) fn duplicate(&self, fd: i32) -> io::Result<Option<OwnedFd>> {
+        unless_gone(self.0.as_ref().map(|process| pidfd_getfd(process, fd, PidfdGetfdFlags::empty())))
+    }
+}
+
+fn unless_gone(opened: Option<rustix::io::Result<OwnedFd>>) -> io::Result<Option<OwnedFd>> {
+    match opened {
+        Some(Err(rustix::io::Errno::BADF | rustix::io::Errno::SRCH)) => Ok(None),
+        other => Ok(other.transpose()?),
+    }
 }
 
 fn socket_numbers(pid: i32) -> io::Result<Vec<i32>> {

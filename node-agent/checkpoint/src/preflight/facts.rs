@@ -13,10 +13,12 @@ use super::judge::QUEUED_SIGNALS_MAX;
 use super::report::Name;
 use super::target::kibibytes;
 use crate::locks;
+pub(super) use budget::Budget;
 use descriptor::descriptors;
 pub(super) use descriptor::{Descriptor, SocketFacts};
 pub(super) use memory::{Memory, limit};
 
+mod budget;
 mod descriptor;
 mod memory;
 
@@ -107,7 +109,7 @@ pub(super) struct Mount {
 }
 
 /// Reads everything about one process, except how much memory it has: that takes long, see [`memory()`].
-pub(super) fn process(pid: i32) -> io::Result<Process> {
+pub(super) fn process(pid: i32, budget: &mut Budget) -> io::Result<Process> {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let status = status(pid)?;
     let number = |name: &str| last_number(&status, name);
@@ -123,8 +125,8 @@ pub(super) fn process(pid: i32) -> io::Result<Process> {
         memory: Memory::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
         namespaces: namespaces(&base)?,
-        descriptors: descriptors(pid, &base)?,
-        mappings: mappings(&base)?,
+        descriptors: descriptors(pid, &base, budget)?,
+        mappings: mappings(&base, budget)?,
     })
 }
 
@@ -204,13 +206,14 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
 }
 
 /// The mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
-fn mappings(base: &Path) -> io::Result<Vec<Mapping>> {
+fn mappings(base: &Path, budget: &mut Budget) -> io::Result<Vec<Mapping>> {
     let text = fs::read_to_string(base.join("maps"))?;
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in text.lines() {
         let Some((range, link)) = mapped(line).filter(|(_, link)| seen.insert(*link)) else { continue };
         let meta = fs::metadata(base.join("map_files").join(range)).ok();
+        budget.spend(size_of::<Mapping>() + link.len())?;
         found.push(Mapping {
             link: link.to_owned(),
             deleted_bytes: meta.as_ref().and_then(deleted_bytes),
@@ -296,7 +299,7 @@ mod tests {
     #[test]
     fn this_process_can_be_read() {
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let found = process(std::process::id().cast_signed()).unwrap();
+        let found = process(std::process::id().cast_signed(), &mut Budget::default()).unwrap();
         assert!(
             memory(found.pid).own_bytes > 0
                 && memory(found.pid).file_bytes > 0

@@ -141,11 +141,15 @@ fn of_terminals(processes: &[Process]) -> Vec<Blocker> {
 fn gather(init: i32, freezer: &Freezer) -> Result<Facts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
     let pids = freezer.pids()?;
-    let first = facts::process(init).map_err(failed)?;
+    let mut budget = facts::Budget::default();
+    let first = facts::process(init, &mut budget).map_err(failed)?;
     // A process that has ended meanwhile is no obstacle.
-    let process = |pid: &i32| if *pid == init { Some(first.clone()) } else { facts::process(*pid).ok() };
+    let process =
+        |pid: &i32| if *pid == init { Some(first.clone()) } else { facts::process(*pid, &mut budget).ok() };
+    let processes = pids.iter().filter_map(process).collect();
+    budget.check().map_err(failed)?;
     Ok(Facts {
-        processes: pids.iter().filter_map(process).collect(),
+        processes,
         init: first,
         root: fs::read_link(format!("/proc/{init}/root")).map_err(failed)?,
         sharing: vfork::sharing_for_good(&pids),

@@ -85,6 +85,10 @@ const NOT_OFFERED: &[(&str, &str)] = &[
 /// What a move changes, and how.
 const CHANGES: &[(&str, &str)] = &[
     (
+        "The sandbox of a task that an earlier version has started",
+        "It gets the target's seccomp filter and hidden paths, too, and loses `NET_RAW` unless its manifest asks for it",
+    ),
+    (
         "Processor time, start time, and counters such as those of `getrusage`",
         "They begin anew. No call sets them",
     ),

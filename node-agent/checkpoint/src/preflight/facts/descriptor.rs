@@ -1,6 +1,6 @@
 //! Reads which files, sockets and other objects a process has open.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
-use super::{Device, deleted_bytes, device, field};
+use super::{Budget, Device, deleted_bytes, device, field};
 use crate::preflight::database;
 use crate::preflight::deferred::Deferring;
 use crate::{locks, sockets, sys, watches};
@@ -65,8 +65,8 @@ pub(in crate::preflight) struct SocketFacts {
 }
 
 /// Everything that a process has open.
-pub(super) fn descriptors(pid: i32, base: &Path) -> io::Result<Vec<Descriptor>> {
-    let sockets: BTreeMap<i32, OwnedFd> = sockets::sockets(pid)?.into_iter().collect();
+pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut Budget) -> io::Result<Vec<Descriptor>> {
+    let owner = sockets::Owner::open(pid)?;
     let mut found = Vec::new();
     for entry in fs::read_dir(base.join("fd"))? {
         let entry = entry?;
@@ -76,7 +76,10 @@ pub(super) fn descriptors(pid: i32, base: &Path) -> io::Result<Vec<Descriptor>> 
             continue;
         };
         let info = fs::read_to_string(base.join("fdinfo").join(entry.file_name())).unwrap_or_default();
-        let duplicate = sockets.get(&fd);
+        budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
+        let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
+        let duplicate = if is_socket { owner.duplicate(fd)? } else { None };
+        let duplicate = duplicate.as_ref();
         // The number may stand for another kind of file by now.
         let socket = duplicate.and_then(|socket| socket_facts(socket).ok());
         found.push(Descriptor {

@@ -1,0 +1,33 @@
+//! A process with more sockets than we may have descriptors. The test has a binary of its own, because it lowers that limit.
+#![expect(unreachable_pub, reason = "the module is shared by several test binaries")]
+#![expect(dead_code, reason = "this binary doesn't use all of that module")]
+
+mod program;
+
+use std::net::UdpSocket;
+
+use container_checkpoint::{preflight, sockets};
+use nix::sys::resource::{Resource, setrlimit};
+use program::{Cgroup, Program, role, say};
+
+/// Not a test: this binary is also the process with the sockets.
+#[test]
+fn program() {
+    if role().is_some() {
+        let _sockets: Vec<_> = (0..200).map(|_| UdpSocket::bind("127.0.0.1:0").expect("a socket")).collect();
+        say("ready");
+        loop {
+            std::thread::park();
+        }
+    }
+}
+
+#[test]
+fn sockets_are_taken_one_by_one() {
+    let program = Program::start("sockets");
+    let cgroup = Cgroup::make();
+    cgroup.take(&program);
+    setrlimit(Resource::RLIMIT_NOFILE, 64, 64).expect("a lower limit");
+    assert_eq!(preflight::glance(program.pid(), &cgroup.0, &[]).expect("a report").processes, 1);
+    assert_eq!(sockets::leave_repair(&cgroup.0).expect("all sockets"), 0);
+}
