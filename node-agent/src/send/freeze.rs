@@ -69,6 +69,8 @@ pub(super) struct Attempt {
     pub(super) settle: Duration,
     /// Whether a datagram that the container hasn't read is a reason to try again.
     pub(super) strict: bool,
+    /// Whether connections that the task has closed must have sent all their data. CRIU doesn't see them.
+    pub(super) delivers: bool,
     /// Cancelled when nobody wants the dump any more. CRIU is told that when it asks next.
     pub(super) cancel: CancellationToken,
 }
@@ -385,7 +387,9 @@ impl Thread {
             let last = looking.join().map_err(|_| anyhow!("a worker panicked"))?;
             anyhow::Ok((waiting?, last?.unwrap_or_default()))
         })?;
-        let busy = !waiting.is_empty() || (self.attempt.strict && waiting.unread > 0);
+        let busy = !waiting.is_empty()
+            || (self.attempt.strict && waiting.unread > 0)
+            || (self.attempt.delivers && waiting.unsent > 0);
         notes.busy.set(busy);
         ensure!(!busy, "{waiting}");
         notes.busy.set(self.subject.is_connected_within()?);

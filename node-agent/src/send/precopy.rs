@@ -21,6 +21,7 @@ use agent_core::connections::Connections;
 use agent_core::converge::{Converge, Decision, Files, Leave, Measured, Verdict};
 use anyhow::{Result, bail, ensure};
 use container_checkpoint::preflight::deferred::{DeferringPorts, SILENCE_TIMEOUT};
+use container_checkpoint::preflight::diag::handshakes;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{Freeze, Round};
@@ -49,6 +50,8 @@ pub(super) struct Precopy {
     pub(super) reporter: Reporter,
     pub(super) cancel: CancellationToken,
     pub(super) deferring: DeferringPorts,
+    /// See [`super::freeze::Attempt::delivers`].
+    pub(super) delivers: bool,
     pub(super) fixed: Duration,
     pub(super) rounds: Vec<Round>,
     pub(super) said_converged: bool,
@@ -118,12 +121,14 @@ impl Precopy {
         }
     }
 
-    /// Whether the freeze is put off, because the kernel still keeps a silent client from the task.
+    /// Whether the freeze is put off, because the kernel still keeps a silent client from the task, or still sends to a
+    /// client whose connection the task has closed.
     fn awaits_client(&self, clock: &mut Clock) -> Result<bool> {
         let has_time = clock.ready.get_or_insert_with(Instant::now).elapsed() < SILENCE_TIMEOUT
             && clock.began.elapsed() < self.converge.within()
             && self.leave() == Leave::WhenReady;
-        Ok(has_time && self.deferring.have_silent_client()?)
+        let is_delivering = || handshakes(self.deferring.init).map(|found| found.unsent > 0);
+        Ok(has_time && (self.deferring.have_silent_client()? || self.delivers && is_delivering()?))
     }
 
     /// Sends the logs. They go first even if nothing else is sent while the task runs, because that doesn't slow the

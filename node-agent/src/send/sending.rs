@@ -28,6 +28,7 @@ use agent_core::versions::PAGES_OF_FILES;
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::dirty::{Engine, Tracker};
 use container_checkpoint::preflight::deferred::DeferringPorts;
+use container_checkpoint::verify::Verify;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
@@ -227,6 +228,7 @@ impl Sending<'_> {
                 init: self.subject.spec.init,
                 ports: self.subject.report.deferring.clone(),
             },
+            delivers: self.delivers(),
             fixed: known.fixed,
             rounds: Vec::new(),
             said_converged: false,
@@ -248,6 +250,11 @@ impl Sending<'_> {
         copied.await
     }
 
+    /// A checkpoint keeps no connections, and a node may be told to accept losses.
+    fn delivers(&self) -> bool {
+        self.order.migration.is_some() && self.source.machine.config.migration.verify != Verify::Security
+    }
+
     /// Decides how many connections the transfer may open.
     fn connections(&self) -> Connections {
         let config = self.source.machine.config.migration;
@@ -265,7 +272,13 @@ impl Sending<'_> {
         let mut tries = 0;
         loop {
             let settle = if tries == 0 { Duration::ZERO } else { SETTLE };
-            let attempt = Attempt { ip, settle, strict: tries < STRICT_TRIES, cancel: self.cancel.clone() };
+            let attempt = Attempt {
+                ip,
+                settle,
+                strict: tries < STRICT_TRIES,
+                delivers: self.delivers(),
+                cancel: self.cancel.clone(),
+            };
             let dumping = Dumping::begin(source, &self.subject, attempt, left, throttle, &self.stream);
             let dumping = dumping.map_err(runs)?;
             let NotDumped { cause, frozen, again } = match dumping.wait(source, self.id).await {

@@ -76,6 +76,7 @@ metadata: {{ name: {name} }}
 spec:
   kind: service
   template: {{ stopGrace: 0s, containers: [{container}] }}
+  migration: {{ downtimeBudget: 5s }}
 "
     )
 }

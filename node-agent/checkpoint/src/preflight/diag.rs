@@ -42,6 +42,9 @@ const ENDING: u32 = 1 << 4 | 1 << 9 | 1 << 11;
 const RECEIVING: u32 = 1 << ESTABLISHED | 1 << 4 | 1 << 5;
 /// The offset of a socket's inode, which is 0 if no process has the socket.
 const INODE: usize = 68;
+/// The attribute with `struct tcp_info`, and the offset of its `tcpi_notsent_bytes`.
+const INET_INFO: u16 = 2;
+const NOT_SENT: usize = 144;
 /// How many bytes the kernel puts into one answer at most.
 const ANSWER: usize = 32 << 10;
 
@@ -53,7 +56,7 @@ pub(crate) struct UnixSocket {
     /// The socket's address: a path, or a name that begins with `@`.
     pub(crate) name: Option<String>,
     /// The inodes of the sockets that wait to be accepted, if this socket listens.
-    pub(super) waiting: Vec<u64>,
+    pub(crate) waiting: Vec<u64>,
     /// How many sockets may wait, if this socket listens.
     pub(crate) backlog: u32,
 }
@@ -71,6 +74,10 @@ pub struct Handshakes {
     pub unread: u32,
     /// The inodes of the sockets whose local peer was closed, and still has data for them. CRIU doesn't see a closed socket.
     pub cut_short: BTreeSet<u64>,
+    /// The number of connections that the task has closed, and whose last data the kernel hasn't sent yet.
+    pub unsent: usize,
+    /// The number of Unix connections that nobody has accepted. CRIU would make them again as root, or fail.
+    pub unix_waiting: usize,
 }
 
 /// A listening socket whose connections nobody accepts.
@@ -85,22 +92,30 @@ pub struct Waiting {
 }
 
 impl Handshakes {
-    /// Whether there are no such connections, so that a dump may begin. Datagrams aren't considered.
+    /// Whether there are no such connections, so that a dump may begin. `unread` and `unsent` aren't considered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.half_open == 0 && self.cut_short.is_empty()
+        self.waiting.is_empty() && self.half_open == 0 && self.cut_short.is_empty() && self.unix_waiting == 0
     }
 }
 
 impl fmt::Display for Handshakes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Waiting { address, connections, .. } in &self.waiting {
-            write!(f, "{connections} connections to {address} aren't accepted yet; ")?;
-        }
-        if !self.cut_short.is_empty() {
-            write!(f, "{} closed local connections still have data to deliver; ", self.cut_short.len())?;
-        }
-        write!(f, "{} handshakes under way, {} bytes of datagrams not read yet", self.half_open, self.unread)
+        let waiting = self.waiting.iter().map(|Waiting { address, connections, .. }| {
+            format!("{connections} connections to {address} aren't accepted yet")
+        });
+        let others = [
+            (self.unix_waiting, "Unix connections aren't accepted yet"),
+            (
+                self.cut_short.len().max(self.unsent),
+                "connections that the task has closed still have data to deliver",
+            ),
+            (self.half_open as usize, "handshakes under way"),
+            (self.unread as usize, "bytes of datagrams not read yet"),
+        ];
+        let others =
+            others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+        f.write_str(&waiting.chain(others).collect::<Vec<_>>().join("; "))
     }
 }
 
@@ -113,12 +128,17 @@ pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
     let mut found = Handshakes::default();
     let of = |protocol, states| FAMILIES.map(|family| inet_request(family, protocol, states));
     let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | ENDING);
-    let mut answers = ask(pid, [handshakes, of(libc::IPPROTO_UDP, u32::MAX)].concat())?.into_iter();
+    let requests = [&[unix_request(1 << LISTEN)][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
+    let mut answers = ask(pid, requests)?.into_iter();
+    let listeners = answers.next().transpose()?.unwrap_or_default();
+    found.unix_waiting =
+        listeners.iter().filter_map(|message| Some(unix_socket(message)?.1.waiting.len())).sum();
     let messages = answers.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
     let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE);
     let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & ENDING != 0);
     beginning.iter().for_each(|message| add_inet(message, &mut found));
     found.cut_short = cut_short(pid, &ending)?;
+    found.unsent = ending.iter().filter(|message| is_closed_with_unsent_data(message)).count();
     let datagrams = answers.filter_map(Result::ok).flatten();
     found.unread = datagrams.map(|message| number(&message, WAITING)).sum();
     Ok(found)
@@ -136,6 +156,15 @@ pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> 
 pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
     let open = tcp_sockets(pid, HALF_OPEN)?.into_iter().filter(|message| message[3] < 2);
     Ok(open.map(|message| address(&message, LOCAL).port()).collect())
+}
+
+/// Whether the kernel still sends for a socket that no process has. A peer that hasn't answered three repeated packets is gone.
+fn is_closed_with_unsent_data(message: &[u8]) -> bool {
+    let first = split(&message[INET_MESSAGE..], 4, 2);
+    let mut attributes = std::iter::successors(first, |(_, _, rest)| split(rest, 4, 2));
+    number(message, INODE) == 0
+        && message[3] < 3
+        && attributes.any(|(kind, info, _)| kind == INET_INFO && number(info, NOT_SENT) > 0)
 }
 
 /// The inodes of the sockets that still wait for data from one of the `ending` sockets that no process has any more.
@@ -163,19 +192,23 @@ fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
 
 /// The Unix sockets of a process's network namespace, by their inodes.
 pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
-    let answers = ask(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    let answers = ask(pid, vec![unix_request(u32::MAX)])?.into_iter().collect::<io::Result<Vec<_>>>()?;
     Ok(answers.concat().iter().filter_map(|message| unix_socket(message)).collect())
 }
 
-fn unix_request() -> Vec<u8> {
-    let words = [u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
+fn unix_request(states: u32) -> Vec<u8> {
+    let words = [states, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
     let words = words.iter().flat_map(|word| word.to_ne_bytes());
     family_byte(libc::AF_UNIX).into_iter().chain([0, 0, 0]).chain(words).collect()
 }
 
 fn inet_request(family: i32, protocol: i32, states: u32) -> Vec<u8> {
     let protocol = family_byte(protocol);
-    let head = family_byte(family).into_iter().chain(protocol).chain([0, 0]).chain(states.to_ne_bytes());
+    let head = family_byte(family)
+        .into_iter()
+        .chain(protocol)
+        .chain([1 << (INET_INFO - 1), 0])
+        .chain(states.to_ne_bytes());
     // The request is for any address and any cookie.
     head.chain([0; 40]).chain([0xff; 8]).collect()
 }

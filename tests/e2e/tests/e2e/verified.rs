@@ -103,6 +103,50 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
     })
 }
 
+/// Answers and closes at once, so that the kernel is left with the data. After `SIGUSR1` a Unix client waits in vain.
+const HASTY_SERVER: &str = "
+import signal, socket, time
+server, listener, waiting = socket.create_server(('', 7000)), socket.socket(1), socket.socket(1)
+listener.bind('/tmp/socket'), listener.listen()
+signal.signal(signal.SIGUSR1, lambda *_: waiting.connect('/tmp/socket'))
+print('listens')
+with server.accept()[0] as client:
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200000)
+    client.sendall(bytes(200000))
+print('closed')
+time.sleep(9999)";
+
+const SLOW_CLIENT: &str = "
+import socket, time
+server = socket.socket()
+server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 10000)
+server.connect(('SERVER', 7000))
+print('got', sum(time.sleep(0.1) or len(part) for part in iter(lambda: server.recv(2000), b'')))
+time.sleep(9999)";
+
+#[test]
+fn connections_that_no_process_has_are_waited_for_or_named() -> Result<()> {
+    with("ownerless", Size { schedulers: 1, nodes: 2 }, |cluster| {
+        let prints = |task, text: &str| {
+            wait::until(text, SOON, || Ok(cluster.ctl(&["logs", task])?.contains(text).then_some(())))
+        };
+        cluster.import("python")?;
+        cluster.apply(&manifest::python("subject", HASTY_SERVER))?;
+        prints(TASK, "listens")?;
+        let server = cluster.running(TASK)?;
+        let away = cluster.node_names().into_iter().find(|node| *node != server.node).context("one node")?;
+        cluster.apply(&manifest::python("client", &SLOW_CLIENT.replace("SERVER", &server.ip.to_string())))?;
+        prints(TASK, "closed")?;
+        cluster.moved(TASK, &away)?;
+        prints("client-0", "got 200000")?;
+
+        cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
+        let refused = cluster.migration_over(&cluster.migrate(TASK, &server.node)?)?;
+        ensure!(refused.failure.contains("1 Unix connections aren't accepted"), "{refused:?}");
+        Ok(())
+    })
+}
+
 /// Begins a move, and damages its images when the target has come to `point`. Without any damage, the target carries nothing of
 /// what CRIU loses. Returns the migration's name.
 fn damaged_move(cluster: &Cluster, target: &str, point: Point, damage: Vec<Damage>) -> Result<String> {

@@ -68,6 +68,10 @@ fn note_unix(
     }
     if socket.listens {
         into.note(Row::Sockets, subject, BACKLOG, known.backlog);
+        // The agent freezes at a moment without such clients. If one has slipped in, the server would take it for root.
+        if !known.waiting.is_empty() && around.container.side == Side::Source {
+            into.note(Row::Peers, subject, "the user of a client that waits to be accepted", "known");
+        }
         return Ok(());
     }
     note_unread(socket, subject, into)
