@@ -127,6 +127,9 @@ pub(super) struct ProcDir {
 }
 
 impl ProcDir {
+    /// What [`ProcDir::link`] says of a deleted file.
+    pub(super) const DELETED: &str = "a deleted file";
+
     /// The directory of a process or thread.
     pub(super) fn of(pid: i32) -> io::Result<Self> {
         Self::open(format!("/proc/{pid}"))
@@ -158,7 +161,7 @@ impl ProcDir {
             readlinkat(&self.dir, name, Vec::new()).map_err(|errno| failed(&self.path, name, errno))?;
         let target = target.as_bytes();
         let is_deleted = target.ends_with(b" (deleted)") && !target.starts_with(b"/memfd:");
-        Ok(if is_deleted { "a deleted file".to_owned() } else { target.escape_ascii().to_string() })
+        Ok(if is_deleted { Self::DELETED.to_owned() } else { target.escape_ascii().to_string() })
     }
 
     pub(super) fn stat(&self, name: &str) -> io::Result<Stat> {

@@ -1,7 +1,7 @@
 //! The names that `/proc/PID/smaps` has for the flags of a mapping (proc_pid_smaps(5)).
 
 /// The names by bit. Bits without a name here, and all higher ones, have changed their meaning between kernels.
-const NAMES: [&str; 32] = [
+pub(crate) const NAMES: [&str; 32] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "gd", "um", "pf", "", "uw", "lo", "io", "sr", "rr", "dc",
     "de", "lf", "ac", "nr", "ht", "sf", "ar", "wf", "dd", "sd", "mm", "hg", "nh", "mg",
 ];

@@ -17,6 +17,8 @@ mod btf;
 mod flags;
 mod walk;
 
+pub(crate) use flags::NAMES;
+pub(crate) use walk::Mapping;
 use walk::Walker;
 
 /// A mapping that isn't in the kernel's list of the process's mappings, because it belongs to the kernel.
@@ -31,6 +33,11 @@ pub(crate) fn prepare() {
 pub(crate) fn smaps(pid: i32) -> io::Result<String> {
     let walker = walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?;
     compose(pid, walker)
+}
+
+/// A process's mappings without the names of their files, on which the kernel spends most of the time for `maps`.
+pub(crate) fn list(pid: i32) -> io::Result<Vec<Mapping>> {
+    walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?.walk(pid)
 }
 
 fn walker() -> Option<&'static Walker> {

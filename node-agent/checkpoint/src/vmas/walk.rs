@@ -17,22 +17,25 @@ const MAPPING: &str = "vm_area_struct";
 /// The id of the helper function that writes to the iterator's reader.
 const SEQ_WRITE: i32 = 127;
 
-/// The size of what the program writes for each mapping: three numbers.
-const RECORD: usize = 24;
+/// The size of what the program writes for each mapping: five numbers.
+const RECORD: usize = 40;
 
-/// How many bytes are read at a time.
-const READ: usize = 32 << 10;
+/// How many bytes are read at a time. The kernel fills the last read with repetitions, which takes time.
+const READ: usize = 100 * RECORD;
 
 /// A loaded program.
 #[derive(Debug)]
 pub(super) struct Walker(OwnedFd);
 
-/// One mapping: its addresses and flags.
+/// One mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Mapping {
-    start: u64,
-    end: u64,
-    pub(super) flags: u64,
+pub(crate) struct Mapping {
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+    pub(crate) flags: u64,
+    pub(crate) offset_pages: u64,
+    /// The same number for all mappings of one path: the address of its `dentry`. Zero for anonymous memory.
+    pub(crate) path: u64,
 }
 
 impl Mapping {
@@ -48,7 +51,10 @@ impl Walker {
         let unknown = || io::Error::other("the kernel's types are not as expected");
         let types = Types::parse(&bytes).ok_or_else(unknown)?;
         let offset = |member: &str| types.offset(MAPPING, member).ok_or_else(unknown);
-        let program = program(offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?);
+        let members = [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
+        let (path, dentry) =
+            types.offset("file", "f_path").zip(types.offset("path", "dentry")).ok_or_else(unknown)?;
+        let program = program(members, offset("vm_file")?, path + dentry);
         Ok(Self(bpf::load(&program, types.function(ITERATOR).ok_or_else(unknown)?)?))
     }
 
@@ -73,30 +79,37 @@ impl Walker {
 
 fn mapping(record: &[u8; RECORD]) -> Mapping {
     let (words, _) = record.as_chunks::<8>();
-    let [start, end, flags] = [0, 1, 2].map(|at: usize| u64::from_ne_bytes(words[at]));
-    Mapping { start, end, flags }
+    let [start, end, flags, offset_pages, path] =
+        [0, 1, 2, 3, 4].map(|at: usize| u64::from_ne_bytes(words[at]));
+    Mapping { start, end, flags, offset_pages, path }
 }
 
-/// `if (vma) seq_write(meta->seq, {vma->vm_start, vma->vm_end, vma->vm_flags})`: the context has three pointers, to
+/// `if (vma) seq_write(meta->seq, {four members of vma, vma->vm_file ? its dentry : 0})`: the context has three pointers, to
 /// `meta`, the task and the mapping; `seq` is the first of `meta`.
-fn program(start: i16, end: i16, flags: i16) -> [u64; 17] {
+fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u64; 23] {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MOVE, SET, STORE};
     const STACK: u8 = 10;
     [
         step(MOVE, 6, 1, 0, 0),
         step(LOAD, 7, 6, 16, 0),
-        step(IF_EQUAL, 7, 0, 12, 0),
+        step(IF_EQUAL, 7, 0, 18, 0),
         step(LOAD, 1, 7, start, 0),
-        step(STORE, STACK, 1, -24, 0),
+        step(STORE, STACK, 1, -40, 0),
         step(LOAD, 1, 7, end, 0),
-        step(STORE, STACK, 1, -16, 0),
+        step(STORE, STACK, 1, -32, 0),
         step(LOAD, 1, 7, flags, 0),
+        step(STORE, STACK, 1, -24, 0),
+        step(LOAD, 1, 7, offset, 0),
+        step(STORE, STACK, 1, -16, 0),
+        step(LOAD, 1, 7, file, 0),
+        step(IF_EQUAL, 1, 0, 1, 0),
+        step(LOAD, 1, 1, dentry, 0),
         step(STORE, STACK, 1, -8, 0),
         step(LOAD, 1, 6, 0, 0),
         step(LOAD, 1, 1, 0, 0),
         step(MOVE, 2, STACK, 0, 0),
-        step(ADD, 2, 0, 0, -24),
-        step(SET, 3, 0, 0, 24),
+        step(ADD, 2, 0, 0, -40),
+        step(SET, 3, 0, 0, 40),
         step(CALL, 0, 0, 0, SEQ_WRITE),
         step(SET, 0, 0, 0, 0),
         step(EXIT, 0, 0, 0, 0),

@@ -1,121 +1,164 @@
 //! The mappings of a process (proc_pid_smaps(5)). The kernel splits and joins them as it likes, so neighbours that a program
 //! can't tell apart count as one.
 
-use std::io;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, io};
 
+use crate::ranges::PAGE_BYTES;
 use crate::verify::Row;
 use crate::verify::container::{ProcDir, Process};
 use crate::verify::snapshot::{Snapshot, Subject};
-use crate::vmas;
+use crate::vmas::{self, NAMES};
 
-/// The flags that a program sets and relies on, by mmap(2), mlock(2), madvise(2) and mseal(2). The others are the kernel's
-/// books, or belong to the tracking of pages.
-const FLAGS: [&str; 12] = ["gd", "lo", "sr", "rr", "dc", "ht", "wf", "dd", "hg", "nh", "mg", "sl"];
-/// The bit of `gd`, by its place in [`FLAGS`].
-const GROWS_DOWN: u16 = 1;
+/// The flags that a program sets and relies on, by mmap(2), mlock(2) and madvise(2). The others are the kernel's books, or belong to
+/// the tracking of pages.
+const COMPARED: &str = "rd wr ex ms gd lo sr rr dc ht wf dd hg nh mg";
+const GROWS_DOWN: u64 = 1 << 8;
+/// Of the mappings without a file, only the kernel's own have this flag (`de`), such as the vDSO.
+const NOT_EXPANDING: u64 = 1 << 18;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Mapping<'a> {
+/// The names of mapped files, by [`vmas::Mapping::path`]. The processes of a container mostly map the same files.
+#[derive(Default)]
+pub(super) struct Files(Mutex<BTreeMap<u64, Arc<str>>>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Mapping {
     start: u64,
     end: u64,
-    access: &'a str,
-    /// Empty for anonymous memory.
-    file: &'a str,
-    offset: u64,
-    flags: u16,
+    flags: u64,
+    /// The file, and the offset in it.
+    file: Option<(Arc<str>, u64)>,
 }
 
-pub(super) fn note(process: Process, dir: &ProcDir, into: &mut Snapshot) -> io::Result<()> {
-    let smaps = vmas::smaps(process.pid).or_else(|_no_shortcut| dir.read("smaps"))?;
-    for mapping in joined(&smaps) {
+pub(super) fn note(process: Process, dir: &ProcDir, files: &Files, into: &mut Snapshot) -> io::Result<()> {
+    let all = match vmas::list(process.pid) {
+        Ok(listed) => files.name(&listed, dir)?,
+        Err(_no_shortcut) => Files::default().name(&parse(&dir.read("smaps")?), dir)?,
+    };
+    for mapping in joined(all) {
         into.note(
             Row::Mappings,
             Subject::Process(process.id),
             format_args!("below {:x}", mapping.end),
-            mapping,
+            &mapping,
         );
     }
     Ok(())
 }
 
-fn joined(smaps: &str) -> Vec<Mapping<'_>> {
-    let mut all: Vec<Mapping<'_>> = Vec::new();
-    let mut begun = None;
-    for line in smaps.lines() {
-        let Some(flags) = line.strip_prefix("VmFlags:") else {
-            begun = begun.or_else(|| Mapping::parse(line));
-            continue;
+impl Files {
+    fn name(&self, listed: &[vmas::Mapping], dir: &ProcDir) -> io::Result<Vec<Mapping>> {
+        let (mut names, compared) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), bits(COMPARED));
+        let named = |&vmas::Mapping { start, end, flags, offset_pages, path }: &vmas::Mapping| {
+            if path != 0 && !names.contains_key(&path) {
+                names.insert(path, last_part(&dir.link(&format!("map_files/{start:x}-{end:x}"))?).into());
+            }
+            let file = names.get(&path).map(|name| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
+            Ok(Mapping { start, end, flags: flags & compared, file })
         };
-        let Some(next) = begun.take().map(|next| Mapping { flags: bits(flags), ..next }) else { continue };
-        match all.last_mut().filter(|last| last.goes_on_with(&next)) {
-            Some(last) => last.end = next.end,
-            None => all.push(next),
-        }
+        listed.iter().filter(|one| one.path != 0 || one.flags & NOT_EXPANDING == 0).map(named).collect()
     }
-    all
 }
 
-fn bits(flags: &str) -> u16 {
+/// A file's name without its directory, which may be mounted at several places. CRIU makes a memfd of shared anonymous memory.
+fn last_part(path: &str) -> &str {
+    if path.starts_with("/memfd:") { ProcDir::DELETED } else { path.rsplit('/').next().unwrap_or(path) }
+}
+
+/// Each mapping begins with a line such as `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`, and ends with its flags.
+fn parse(smaps: &str) -> Vec<vmas::Mapping> {
+    let hex = |digits| u64::from_str_radix(digits, 16).ok();
+    let begin = |line| {
+        let mut fields = str::split(line, ' ');
+        let (start, end) = fields.next()?.split_once('-')?;
+        let (start, end, offset_pages) = (hex(start)?, hex(end)?, hex(fields.nth(1)?)? / PAGE_BYTES);
+        Some(vmas::Mapping {
+            start,
+            end,
+            flags: 0,
+            offset_pages,
+            path: if fields.next()? == "00:00" { 0 } else { end },
+        })
+    };
+    let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
+    let all =
+        smaps.lines().filter_map(begin).zip(flags).map(|(begun, flags)| vmas::Mapping { flags, ..begun });
+    // The page of `[vsyscall]` is at an address of the kernel's.
+    all.filter(|mapping| mapping.start.cast_signed() >= 0).collect()
+}
+
+fn bits(flags: &str) -> u64 {
     let places =
-        flags.split_ascii_whitespace().filter_map(|flag| FLAGS.iter().position(|known| *known == flag));
+        flags.split_ascii_whitespace().filter_map(|flag| NAMES.iter().position(|known| *known == flag));
     places.fold(0, |bits, place| bits | 1 << place)
 }
 
-impl<'a> Mapping<'a> {
-    /// Parses `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`. The kernel's own mappings, such as the vDSO, are left out.
-    fn parse(line: &'a str) -> Option<Self> {
-        let hex = |digits| u64::from_str_radix(digits, 16).ok();
-        let mut fields = line.splitn(6, ' ');
-        let (start, end) = fields.next()?.split_once('-')?;
-        let (access, offset) = (fields.next()?, hex(fields.next()?)?);
-        let file = match fields.nth(2).unwrap_or_default().trim_start() {
-            name if name.starts_with("[v") || name == "[uprobes]" => return None,
-            name if name.ends_with(" (deleted)") || name.starts_with("[anon_shmem:") => "a nameless file",
-            label if label.starts_with('[') => "",
-            path => path,
-        };
-        Some(Self { start: hex(start)?, end: hex(end)?, access, file, offset, flags: 0 })
-    }
+fn joined(mut all: Vec<Mapping>) -> Vec<Mapping> {
+    all.dedup_by(|next, last| last.goes_on_with(next).then(|| last.end = next.end).is_some());
+    all
+}
 
+impl Mapping {
     fn goes_on_with(&self, next: &Self) -> bool {
-        (self.end, self.access, self.flags, self.file) == (next.start, next.access, next.flags, next.file)
-            && (self.file.is_empty() || self.offset.wrapping_add(self.end - self.start) == next.offset)
+        let file_at_end =
+            || self.file.clone().map(|(name, offset)| (name, offset.wrapping_add(self.end - self.start)));
+        (self.end, self.flags) == (next.start, next.flags) && file_at_end() == next.file
     }
 }
 
-impl std::fmt::Display for Mapping<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.access)?;
-        let mut set = FLAGS.iter().enumerate().filter(|(place, _)| self.flags >> place & 1 == 1);
-        set.try_for_each(|(_, flag)| write!(f, " {flag}"))?;
+impl fmt::Display for Mapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A stack grows when CRIU uses it.
-        if self.flags & GROWS_DOWN == 0 {
-            write!(f, " from {:x}", self.start)?;
+        match self.flags & GROWS_DOWN {
+            0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
+            _ => f.write_str("a stack")?,
         }
-        if self.file.is_empty() { Ok(()) } else { write!(f, " of {}+{:x}", self.file, self.offset) }
+        let mut set = NAMES.iter().enumerate().filter(|(place, _)| self.flags >> place & 1 == 1);
+        set.try_for_each(|(_, flag)| f.write_str(" ").and(f.write_str(flag)))?;
+        self.file.iter().try_for_each(|(name, offset)| write!(f, " {name}+{offset:x}"))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
     use super::*;
 
     #[test]
     fn neighbours_are_joined_unless_a_program_can_tell_them_apart() {
-        let smaps = "1000-2000 r--p 00000000 00:2f 7    /a b\nSize: 4 kB\nVmFlags: rd mr \n\
-            2000-3000 r--p 00001000 00:2f 7    /a b\nVmFlags: rd mr ac \n\
-            3000-4000 r--p 00001000 00:2f 7    /a b\nVmFlags: rd mr \n\
-            4000-5000 rw-p 00000000 00:00 0    [heap]\nVmFlags: rd wr uw \n\
-            5000-6000 rw-p 00000000 00:00 0 \nVmFlags: rd wr \n\
-            6000-7000 rw-p 00000000 00:00 0 \nVmFlags: rd wr wf \n\
-            7000-8000 r-xp 00000000 00:00 0    [vdso]\nVmFlags: rd ex \n";
-        let said: Vec<_> = joined(smaps).iter().map(|one| format!("{one} to {:x}", one.end)).collect();
-        let wanted = [
-            "r--p from 1000 of /a b+0 to 3000",
-            "r--p from 3000 of /a b+1000 to 4000",
-            "rw-p from 4000 to 6000",
-            "rw-p wf from 6000 to 7000",
+        let parts = [
+            ("rd", Some(0)),
+            ("rd", Some(0x1000)),
+            ("rd", Some(0x1000)),
+            ("rd", None),
+            ("rd", None),
+            ("rd wf", None),
         ];
-        assert_eq!(said, wanted);
+        let all = (0..).step_by(0x1000).zip(parts).map(|(start, (flags, offset))| Mapping {
+            start,
+            end: start + 0x1000,
+            flags: bits(flags),
+            file: offset.map(|offset| ("a".into(), offset)),
+        });
+        let said: Vec<_> = joined(all.collect()).iter().map(Mapping::to_string).collect();
+        assert_eq!(said, ["8K rd a+0", "4K rd a+1000", "8K rd", "4K rd wf"]);
+    }
+
+    /// One node of a move may have the shortcut, and the other not.
+    #[test]
+    fn the_shortcut_says_what_smaps_says() {
+        let mut shell = Command::new("sh");
+        let mut shell =
+            shell.args(["-c", "echo; read x"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        shell.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let dir = ProcDir::of(shell.id().cast_signed()).unwrap();
+        let both = [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
+        let [quick, slow] = both.map(|listed| Files::default().name(&listed, &dir).unwrap());
+        shell.wait().unwrap();
+        assert_eq!(quick, slow);
+        assert!(quick.iter().any(|mapping| mapping.to_string().contains("rd ex libc.so.6+")), "{quick:?}");
     }
 }

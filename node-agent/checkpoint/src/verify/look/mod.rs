@@ -36,10 +36,11 @@ pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
 pub(super) fn first(container: &Container) -> io::Result<First> {
     let mut snapshot = Snapshot::default();
     snapshot.note(Row::Processes, Subject::Container, "the number of processes", container.processes.len());
+    let files = mappings::Files::default();
     let descriptors = look_at_each(&container.processes, &mut snapshot, |&process, into| {
         let dir = ProcDir::of(process.pid)?;
         threads::note(container, process, &dir, into)?;
-        mappings::note(process, &dir, into)?;
+        mappings::note(process, &dir, &files, into)?;
         let fds = dir.below("fd")?.numbers()?;
         options::note_disturbed(process, &fds, into)?;
         Ok((process, fds))
