@@ -59,6 +59,9 @@ pub(crate) enum EndpointsError {
         "--server needs certificates: add --context DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
     )]
     NoCertificates,
+    /// Certificates were named, but a socket would be used, where they count for nothing.
+    #[error("--context, --ca, --cert and --key need --server HOST:PORT: a Unix socket takes no certificate")]
+    UnusedCertificates,
     /// No scheduler was named, and none was found on this machine.
     #[error(
         "no cluster found: there is no local cluster in {local}, and no scheduler at {SYSTEM_SOCKET}\n\
@@ -111,6 +114,15 @@ impl Connection {
     }
 
     fn endpoints_in(&self, around: &Surroundings<'_>) -> Result<Endpoints, EndpointsError> {
+        let has_certificate =
+            [&self.context, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some);
+        match self.choose(around)? {
+            Endpoints::Sockets(_) if has_certificate => Err(EndpointsError::UnusedCertificates),
+            endpoints => Ok(endpoints),
+        }
+    }
+
+    fn choose(&self, around: &Surroundings<'_>) -> Result<Endpoints, EndpointsError> {
         let local = local_dir(around.variable);
         if let Some(socket) = &self.socket {
             return Ok(Endpoints::Sockets(vec![socket.clone()]));
@@ -228,6 +240,9 @@ mod tests {
         for (flags, variables, there, expected) in table {
             assert_eq!(decide(flags, &variables, &there), expected);
         }
+        let only_context = Connection { server: Vec::new(), ..context };
+        assert!(decide(&only_context, &[at], &local).contains("need --server"));
+        assert_eq!(decide(&only_context, &[("DRAY_SERVER", "a:1")], &[]), r#"["a:1"] /c/key.pem"#);
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub(crate) enum CallError {
     /// No scheduler answered.
     #[error(
         "no scheduler answers; tried:{}\n\
+         if they run, they may have lost their majority: `clusterctl cluster status` shows that\n\
          check that the cluster runs (`clusterctl local status`), or name another scheduler with --server HOST:PORT or --socket PATH",
         .tried.iter().map(|(place, trouble)| format!("\n  {place}: {trouble}")).collect::<String>()
     )]

@@ -350,6 +350,12 @@ fn a_drain_is_over_when_nothing_runs_on_the_node() {
     assert_eq!(code, 1);
     assert!(err.contains("warning: fixed-0 is still on node-1: it never moves\n"), "{err}");
     assert!(!err.contains("kept-0") && !err.contains("once-0"), "{err}");
+    assert!(err.contains("clusterctl restart"), "{err}");
+    for (moves, expected) in [(true, 0), (false, 1)] {
+        let schedulers = Schedulers::new().with(draining(vec![("web-0", Running)], moves));
+        let (code, _, err) = schedulers.run("drain node-1 --dry-run");
+        assert!(code == expected && err.contains("inside of tasks"), "{err}");
+    }
 }
 
 #[test]

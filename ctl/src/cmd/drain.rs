@@ -10,7 +10,7 @@ use crate::output::progress::{Waiting, doing};
 use crate::output::{Out, table};
 use crate::watch::{Change, Watch};
 use dray_proto::v1::nodes_client::NodesClient;
-use dray_proto::v1::{Blocked, DrainResponse, Migration, MigrationPhase, NodeRequest, TaskPhase};
+use dray_proto::v1::{Blocked, DrainResponse, Liveness, Migration, MigrationPhase, NodeRequest, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -31,7 +31,14 @@ Examples:
                                          then wait until nobody outside needs the node any more
   clusterctl uncordon node-1             let tasks onto the node again
 
-The exit code is 1 if tasks remain on the node. Ctrl-C only ends the waiting; the drain continues.";
+The exit code is 1 if tasks remain on the node or would remain, or if the node is lost before they have
+moved. Ctrl-C only ends the waiting; the drain continues.";
+
+const NOT_INSIDE: &str =
+    "this doesn't look for obstacles inside of tasks; `clusterctl migrate TASK --dry-run` does";
+
+const HOW_TO_FINISH: &str = "if a task can't move, `clusterctl restart WORKLOAD` starts all tasks of its workload \
+    anew, without their memory; those without volumes then leave the node";
 
 /// The arguments of `drain`.
 #[derive(Debug, clap::Args)]
@@ -60,22 +67,32 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     let plan = drain(client, &request).await?;
     let node = &request.name;
     show(out, node, &plan, args.dry_run)?;
-    if args.no_wait || args.dry_run {
+    if args.dry_run {
+        out.note(NOT_INSIDE);
+        return Ok(if plan.blocked.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
+    if args.no_wait {
         return Ok(ExitCode::SUCCESS);
     }
     let what = format!("node/{node} goes on draining; waiting for it");
     let emptied = within(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
-    let Some(left) = unless_interrupted(emptied).await? else {
+    let Some(End { left, lost }) = unless_interrupted(emptied).await? else {
         out.note(goes_on(node));
         return Ok(ExitCode::from(INTERRUPTED));
     };
-    if left.is_empty() {
+    for task in &lost {
+        out.warning(format_args!("{node} was lost before {task} had moved: the task has lost its memory, and starts anew elsewhere if it can"));
+    }
+    if left.is_empty() && lost.is_empty() {
         out.line(format_args!("node/{node} drained"))?;
         let outlived = outlive(client, node, args.connections.unwrap_or_default(), out);
         return Ok(unless_interrupted(outlived).await?.unwrap_or(ExitCode::from(INTERRUPTED)));
     }
-    for Blocked { task, reason } in left {
+    for Blocked { task, reason } in &left {
         out.warning(format_args!("{task} is still on {node}: {reason}"));
+    }
+    if !left.is_empty() {
+        out.note(HOW_TO_FINISH);
     }
     out.note(goes_on(node));
     Ok(ExitCode::FAILURE)
@@ -121,13 +138,21 @@ fn show(out: &mut Out, node: &str, plan: &DrainResponse, dry_run: bool) -> anyho
     Ok(())
 }
 
-/// Waits until no more tasks will move. Returns the tasks that can't move.
+/// The tasks that a drain hasn't moved.
+struct End {
+    /// Those that are still on the node.
+    left: Vec<Blocked>,
+    /// Those that were lost with the node.
+    lost: Vec<String>,
+}
+
+/// Waits until no more tasks will move.
 async fn until_empty(
     client: &Client,
     node: &str,
     plan: &DrainResponse,
     out: &mut Out,
-) -> anyhow::Result<Vec<Blocked>> {
+) -> anyhow::Result<End> {
     let mut tasks = Watch::open(client, Kind::Task, "").await?;
     let mut migrations = Watch::open(client, Kind::Migration, "").await?;
     let mut looks = tokio::time::interval(LOOK);
@@ -148,10 +173,15 @@ async fn until_empty(
         };
         if drain.is_still() && (is_due || drain.moving() == 0) {
             let plan = look(client, node).await?;
-            if plan.moving.is_empty() {
-                return Ok(plan.blocked);
-            }
             drain.blocked = names(&plan.blocked);
+            if plan.moving.is_empty() {
+                let found = object::get(client, Kind::Node, node).await?;
+                let is_lost = matches!(found, Object::Node(found) if found.liveness() == Liveness::Lost);
+                return Ok(End {
+                    left: plan.blocked,
+                    lost: if is_lost { drain.unmoved() } else { Vec::new() },
+                });
+            }
         }
         if drain.is_synced() {
             waiting.say_quietly(out, drain.progress());
@@ -188,6 +218,10 @@ struct Drain<'a> {
     blocked: BTreeSet<String>,
     /// Tasks that run on the node, or will.
     there: BTreeSet<String>,
+    /// Tasks that were taken from the node while they ran.
+    taken: BTreeSet<String>,
+    /// Tasks whose move from the node has succeeded.
+    moved: BTreeSet<String>,
     /// Migrations from and to the node, by name.
     migrations: BTreeMap<String, Migration>,
     tasks_synced: bool,
@@ -200,6 +234,8 @@ impl Drain<'_> {
             node,
             blocked: names(blocked),
             there: BTreeSet::new(),
+            taken: BTreeSet::new(),
+            moved: BTreeSet::new(),
             migrations: BTreeMap::new(),
             tasks_synced: false,
             migrations_synced: false,
@@ -212,6 +248,9 @@ impl Drain<'_> {
                 if task.node == self.node && !task.seated && !has_ended(task.phase()) =>
             {
                 self.there.insert(task.id);
+            }
+            Change::Now(Object::Task(task)) if task.node != self.node => {
+                self.taken.extend(self.there.take(&task.id))
             }
             Change::Now(object) | Change::Removed(object) => drop(self.there.remove(&object.name())),
             Change::Synced => self.tasks_synced = true,
@@ -244,10 +283,17 @@ impl Drain<'_> {
         }
         let Migration { name, task, target, failure, .. } = &migration;
         Some(if migration.phase() == MigrationPhase::Aborted {
-            format!("{task} stayed ({name} aborted: {})", reason(failure))
+            format!("{task} didn't move ({name} aborted: {})", reason(failure))
         } else {
+            self.moved.insert(task.clone());
             format!("{task} moved to {target} ({name}: {})", figures(&migration))
         })
+    }
+
+    /// The tasks that have neither moved nor stay. The watch may lag, so those that seem to be there count, too.
+    fn unmoved(&self) -> Vec<String> {
+        let all = self.taken.union(&self.there);
+        all.filter(|task| !self.moved.contains(*task) && !self.blocked.contains(*task)).cloned().collect()
     }
 
     fn is_synced(&self) -> bool {
@@ -281,4 +327,25 @@ impl Drain<'_> {
 /// Whether a task has ended and won't run again on its node.
 fn has_ended(phase: TaskPhase) -> bool {
     matches!(phase, TaskPhase::Exited | TaskPhase::Stopped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_proto::v1::Task;
+
+    #[test]
+    fn a_task_that_left_without_a_move_is_known() {
+        let mut drain = Drain::new("a", &[]);
+        for (id, end) in [("web-0", MigrationPhase::Cleaned), ("web-1", MigrationPhase::Aborted)] {
+            for (node, phase) in [("a", MigrationPhase::Prepared), ("b", end)] {
+                let task = Task { id: id.into(), node: node.into(), ..Default::default() };
+                let (name, source, phase) = (id.into(), "a".into(), phase.into());
+                let migration = Migration { name, task: id.into(), source, phase, ..Default::default() };
+                drain.task(Change::Now(Object::Task(task)));
+                drain.migration(Change::Now(Object::Migration(migration)));
+            }
+        }
+        assert_eq!(drain.unmoved(), ["web-1"]);
+    }
 }

@@ -36,7 +36,8 @@ What the container wrote to standard error goes to standard error: add 2>&1 to s
 A pipe or a file gets the bytes as they were written. A terminal gets colours, and shows other
 control characters as \\x1b; add `2>&1 | cat` if you trust them.
 
-The log of a task moves with it. `logs -f` continues on the new node.";
+The log of a task moves with it. `logs -f` continues on the new node. It follows the tasks that
+exist when it begins, and picks up no new ones. An unfinished line may show only when it ends.";
 
 /// The arguments of `logs`.
 #[derive(Debug, clap::Args)]

@@ -16,7 +16,7 @@ Examples:
   clusterctl restart redis web --wait
 
 Each task is stopped and started again from its image. The next task follows when all others run. A task
-loses its memory, its files and its volumes, and keeps its name and its IP address.";
+loses its memory and its files, and keeps its volumes, its name and its IP address.";
 
 /// The arguments of `restart`.
 #[derive(Debug, clap::Args)]

@@ -16,6 +16,7 @@ use dray_model::image::PullPolicy;
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, ApplyWorkloadRequest, RestartMode, Task, TaskPhase, WorkloadKind};
+use std::convert::Infallible;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -154,12 +155,37 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Out) -> anyh
         let command = if words.is_empty() { shell() } else { words };
         return exec::run(&exec::Args::new(task, command, args.stdin, args.tty), client, out).await;
     }
-    logs::run(&logs::Args::follow(task.clone()), client, out).await?;
-    let Object::Task(ended) = object::get(client, Kind::Task, &task).await? else {
-        anyhow::bail!("{task} is no task")
+    let (follow, mut heard) = (logs::Args::follow(task.clone()), None);
+    // Dropping the watch loses nothing that it has heard.
+    tokio::select! {
+        followed = logs::run(&follow, client, out) => followed?,
+        never = hear_exit(client, name, &task, &mut heard) => match never {},
     };
-    let code = ended.last_exit.map_or(0, |exit| exit.code);
+    let code = match object::get(client, Kind::Task, &task).await {
+        Ok(Object::Task(ended)) if !ended.suspended.is_empty() => Some(0),
+        Ok(Object::Task(ended)) => ended.last_exit.map(|exit| exit.code).or(heard.map(|exit| exit.code)),
+        Ok(_) => anyhow::bail!("{task} is no task"),
+        Err(error) if error.code() == Some(tonic::Code::NotFound) => heard.map(|exit| exit.code),
+        Err(error) => return Err(error.into()),
+    };
+    let code = code.with_context(|| {
+        format!("task/{task} was stopped or deleted, and its node hasn't told its exit code")
+    })?;
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
+}
+
+/// Notes how a task ends, because a task that is deleted can't be asked afterwards.
+async fn hear_exit(client: &Client, workload: &str, id: &str, heard: &mut Option<wire::Exit>) -> Infallible {
+    if let Ok(mut tasks) = Watch::of_workloads(client, Kind::Task, vec![workload.to_owned()]).await {
+        while let Ok(change) = tasks.next().await {
+            if let Change::Now(Object::Task(task)) = change
+                && task.id == id
+            {
+                *heard = task.last_exit.or(*heard);
+            }
+        }
+    }
+    std::future::pending().await
 }
 
 /// Waits until the container runs or has ended. Returns why not if it can't be started.

@@ -160,8 +160,11 @@ fn text(view: &StatusView<'_>, is_led: bool) -> String {
         let (heard, all) =
             (view.schedulers.iter().filter(|one| one.reachable).count(), view.schedulers.len());
         text.push_str(&format!(
-            "\nno scheduler leads, and {heard} of {all} can be reached: nothing can be changed, tasks go on\n"
+            "\nno scheduler leads, and {heard} of {all} can be reached: nothing can be changed\n"
         ));
+        text.push_str(
+            "tasks go on where a node reaches more than half of all nodes; elsewhere those with a lease are frozen\n",
+        );
         text.push_str("the following is what was last known\n");
     }
     let (nodes, tasks) = (view.nodes.unwrap_or_default(), view.tasks.unwrap_or_default());

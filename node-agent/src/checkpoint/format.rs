@@ -72,7 +72,7 @@ pub(crate) struct Header {
     pub(crate) first_id: u32,
     /// The digest of the file that this one builds on, if there is one.
     pub(crate) base_digest: Option<String>,
-    /// What a node must have to restore it: a `container_checkpoint::preflight::Needs`.
+    /// What a node must have to restore it: a `Demand`.
     pub(crate) needs: serde_json::Value,
     /// What the node that wrote the file can do. A node that restores it must be able to do the same.
     pub(crate) capabilities: Capabilities,

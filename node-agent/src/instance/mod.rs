@@ -28,4 +28,4 @@ pub(crate) use volumes::{
     Contents, Home, close_volumes, copy_dir, discard, grow_in_use, home as volume_home, open_volumes,
     remove_file, sweep_imports, thaw_all, volumes,
 };
-pub(crate) use written::written_bytes;
+pub(crate) use written::{Demand, written_bytes};

@@ -2,7 +2,9 @@
 
 use super::{Member, runtime_id, upper_dir};
 use crate::machine::Machine;
+use container_checkpoint::preflight::Needs;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, open, openat, statat};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::fs;
@@ -14,6 +16,17 @@ const FILE_BYTES_MIN: u64 = 4096;
 /// So many levels of a tree stay open. Deeper directories are found again by `..`, because a tree can have any depth.
 const OPEN_LEVELS: usize = 64;
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// What a source tells a target of a task: what its processes need, and what counts against the target's limits.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Demand {
+    #[serde(flatten)]
+    pub(crate) needs: Needs,
+    /// The most [`written_bytes`] of one of its containers. Zero if the source is too old to say.
+    #[serde(default)]
+    pub(crate) written_bytes: u64,
+}
 
 /// The bytes of the container's files, also of deleted ones that it still uses. What vanishes meanwhile is left out.
 pub(crate) fn written_bytes(machine: &Machine, member: &Member) -> u64 {

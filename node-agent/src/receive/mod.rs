@@ -22,7 +22,7 @@ mod unpack;
 pub(crate) use arrive::receive;
 pub(crate) use fetch::fetch;
 pub(crate) use lane::receive as receive_lane;
-pub(crate) use needs::unmet;
+pub(crate) use needs::{Lack, unmet};
 pub(crate) use release::release;
 pub(crate) use revive::revive;
 

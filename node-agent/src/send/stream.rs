@@ -82,7 +82,7 @@ impl Stream {
         cancel: &CancellationToken,
     ) -> Result<Stream> {
         let channel = channel(&source.machine, migration)?;
-        let needs = serde_json::to_vec(&subject.needs(&source.machine, id, migration.terms)?)?;
+        let needs = serde_json::to_vec(&subject.demand(&source.machine, id, migration.terms)?)?;
         let refused = |status: Status| anyhow!("{}: {}", migration.peer, of_agent(&status));
         let mut target = PeerClient::new(channel);
         let offer = target.offer(OfferRequest { needs: needs.clone().into() }).await.map_err(refused)?;

@@ -1,6 +1,8 @@
 //! Looks at a container that is to be moved, before anything is done to it.
 
-use crate::instance::{Member, active, criu_logs, disk_bytes, dump_dir, dump_room, fresh_dir, runtime_id};
+use crate::instance::{
+    Demand, Member, active, criu_logs, disk_bytes, dump_dir, dump_room, fresh_dir, runtime_id, written_bytes,
+};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::Source;
@@ -110,16 +112,18 @@ impl Subject {
     }
 
     /// What a target must have for the container.
-    pub(crate) fn needs(&self, machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Needs> {
+    pub(crate) fn demand(&self, machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Demand> {
         let disk_bytes = disk_bytes(machine, id)?;
         let needs = Needs::of(&self.report, &self.spec.mounts, disk_bytes, &machine.about.capabilities.criu);
         let memory_bytes = self.all().map(Subject::tmpfs_bytes).fold(needs.memory_bytes, u64::saturating_add);
-        Ok(Needs {
+        let needs = Needs {
             memory_bytes,
             checkpoint_bytes: checkpoint_bytes(&self.report, terms.engine),
             first_id: Some(machine.config.first_id),
             ..needs
-        })
+        };
+        let written_bytes = self.all().map(|one| written_bytes(machine, &one.member)).max().unwrap_or(0);
+        Ok(Demand { needs, written_bytes })
     }
 
     /// How much memory the files in the container's tmpfs mounts take. A mount that can't be read fails the move later.

@@ -108,7 +108,7 @@ impl Taking<'_> {
             subject: self.order.subject.clone(),
             first_id: self.source.machine.root_id(self.order.subject.ip)?,
             base_digest,
-            needs: serde_json::to_value(subject.needs(&self.source.machine, self.id, terms)?)?,
+            needs: serde_json::to_value(subject.demand(&self.source.machine, self.id, terms)?)?,
             capabilities: self.source.machine.about.capabilities.clone(),
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };

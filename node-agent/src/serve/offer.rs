@@ -3,7 +3,7 @@
 use super::failed;
 use super::preflight::Look;
 use crate::machine::Machine;
-use crate::receive::unmet;
+use crate::receive::{Lack, unmet};
 use crate::send::choose_version;
 use agent_core::versions::Versions;
 use anyhow::{Context as _, Result};
@@ -27,7 +27,7 @@ pub(super) async fn answer(machine: &Machine, request: OfferRequest) -> Result<O
     let (_, unmet) = unmet.map_err(|error| failed(&error))?;
     let Versions { oldest, newest } = Versions::HERE;
     let versions = Some(TransferVersions { oldest, newest });
-    Ok(OfferResponse { findings: unmet.iter().map(blocker).collect(), versions })
+    Ok(OfferResponse { findings: unmet.iter().map(lack).collect(), versions })
 }
 
 /// Asks a target what it lacks for the task. If the target doesn't answer, or its agent is too old, that is a finding, too.
@@ -35,7 +35,7 @@ pub(super) async fn ask(machine: &Machine, target: &NodeName, address: &str, loo
     let asked = async {
         let whom = Whom::Exactly(Peer::Node(target.clone()));
         let channel = machine.credentials.channel_to(address, whom)?;
-        let request = OfferRequest { needs: serde_json::to_vec(&look.needs)?.into() };
+        let request = OfferRequest { needs: serde_json::to_vec(&look.demand)?.into() };
         let mut client = PeerClient::new(channel);
         let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("it took too long")?;
         Ok(answer
@@ -67,6 +67,14 @@ fn findings(
                  before anything stops"
             ),
         }],
+    }
+}
+
+fn lack(lack: &Lack) -> Finding {
+    let message = lack.to_string();
+    match lack {
+        Lack::Need(need) => Finding { message, ..blocker(need) },
+        Lack::Files { .. } => Finding { severity: Severity::Blocker.into(), check: "Room".into(), message },
     }
 }
 

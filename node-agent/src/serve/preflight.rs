@@ -1,11 +1,12 @@
 //! Says what moving a task from this node would be like. Nothing is changed by that.
 
 use super::{cost, offer};
+use crate::instance::Demand;
 use crate::machine::Machine;
 use crate::probe::Turns;
 use crate::send::{Source, Subject};
 use anyhow::Result;
-use container_checkpoint::preflight::{Blocker, Needs, Report};
+use container_checkpoint::preflight::{Blocker, Report};
 use dray_model::NodeName;
 use dray_model::ids::{Epoch, InstanceId, TaskId};
 use dray_model::migration::Terms;
@@ -19,7 +20,7 @@ use tonic::Status;
 pub(super) struct Look {
     pub(super) report: Report,
     blockers: Vec<Blocker>,
-    pub(super) needs: Needs,
+    pub(super) demand: Demand,
 }
 
 /// Looks at a task that runs on this node, asks its target, and estimates the cost.
@@ -45,7 +46,7 @@ pub(super) async fn preflight(
     let known = source.known(&task, &target);
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
     let estimate =
-        cost::estimate(&look.report, look.needs.disk_bytes, &cost::Way { terms, known, node_limit });
+        cost::estimate(&look.report, look.demand.needs.disk_bytes, &cost::Way { terms, known, node_limit });
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
 }
 
@@ -56,8 +57,8 @@ fn malformed(what: impl Display) -> Status {
 fn look(machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Look> {
     let subject = Subject::find(machine, id)?;
     let blockers = subject.blockers(machine, terms)?;
-    let needs = subject.needs(machine, id, terms)?;
-    Ok(Look { report: subject.report, blockers, needs })
+    let demand = subject.demand(machine, id, terms)?;
+    Ok(Look { report: subject.report, blockers, demand })
 }
 
 /// Warns of the risk of a post-copy.

@@ -14,7 +14,8 @@ const EVENTS_PER_OBJECT: usize = 100;
 /// How many events of one kind of object are kept, also of objects that are gone.
 const EVENTS_PER_KIND: usize = 10_000;
 /// An event is only counted if two equal ones are among so many of its object's last events, and the later one is no older than
-/// [`REPEAT_WITHIN_MS`]. So the first round of a loop stays as it happened.
+/// [`REPEAT_WITHIN_MS`]. So the first round of a loop stays as it happened. What a user did is only counted into the
+/// object's very last event, so that its order is kept.
 const REPEAT_WITHIN_EVENTS: usize = 10;
 const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -92,7 +93,16 @@ impl Events {
         let last = self.shares.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let (later, _earlier) = (same.next()?, same.next()?);
+        if object.by_users && self.last_of(&object.name) != Some(later) {
+            return None;
+        }
         (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
+    }
+
+    /// The position of an object's last event, whoever caused it.
+    fn last_of(&self, object: &str) -> Option<u64> {
+        let last = |by_users| self.shares.get(&Share { name: object.to_owned(), by_users })?.last().copied();
+        last(true).max(last(false))
     }
 
     fn trim(&mut self, share: &Share, most: usize) {
@@ -164,6 +174,16 @@ mod tests {
         }
         let counted: Vec<_> = events.iter().map(|event| (event.repeats, event.first_ms)).collect();
         assert_eq!(counted, [(0, 0), (0, 0), (238, 2), (238, 2), (0, 0), (0, 0)]);
+    }
+
+    #[test]
+    fn what_users_did_keeps_its_order() {
+        let mut events = Events::default();
+        let drain = ("ann", "drain");
+        for (by, message) in [drain, drain, drain, ("ann", "uncordon"), drain, ("", "drained"), drain] {
+            events.push(Event { by: by.into(), ..event("node/a", message, 1) });
+        }
+        assert_eq!(events.iter().map(|event| event.repeats).collect::<Vec<_>>(), [0, 1, 0, 0, 0, 0]);
     }
 
     #[test]

@@ -25,10 +25,19 @@ fn a_node_keeps_room_for_itself() -> Result<()> {
 
         let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
         cluster.moved("calm-0", &away)?;
-        cluster.configure(&home, "[limits]\ndisk_reserve = \"127Mi\"\n")?;
+        cluster.ctl(&[
+            "exec",
+            "calm-0",
+            "--",
+            "sh",
+            "-c",
+            "dd if=/dev/urandom of=/file bs=1024 count=2048",
+        ])?;
+        cluster.configure(&home, "[limits]\ndisk_reserve = \"127Mi\"\ncontainer_files = \"1Mi\"\n")?;
         wait::settled("the move to be refused", SOON, || {
             let said = format!("{:?}", cluster.moved("calm-0", &home));
-            ensure!(said.contains("of disk"), "{said}");
+            ensure!(said.contains("of disk") && said.contains("disk_reserve"), "{said}");
+            ensure!(said.contains("the target allows 1 MiB"), "{said}");
             Ok(())
         })
     })

@@ -105,7 +105,7 @@ fn the_day_is_known_without_a_majority(cluster: &Cluster) -> Result<()> {
     cluster.kill("scheduler-1")?;
     cluster.kill("scheduler-2")?;
     for (line, says) in [
-        ("cluster status", &["1 of 3 can be reached", "nodes 2 of 2"][..]),
+        ("cluster status", &["1 of 3 can be reached", "are frozen", "nodes 2 of 2"][..]),
         ("get events --by root", &["Exec", "CopyOut", "Draining", "Labelled", "Deleting", "Imported"]),
     ] {
         let output = cluster.ctl_output(&words(line), b"")?;
