@@ -32,6 +32,7 @@ pub(crate) mod ptrace;
 pub(crate) mod sched;
 pub(crate) mod socket;
 pub(crate) mod terminal;
+pub(crate) mod timer;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod uffd;
 

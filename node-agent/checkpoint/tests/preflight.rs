@@ -55,20 +55,22 @@ fn check_carried(what: &str) {
 
 /// It goes on after a dump and a restore.
 fn move_on(what: &str, container: &mut Container) {
+    try_move(what, container).unwrap_or_else(|error| panic!("{what}: {error}"));
+    container.rounds.next();
+}
+
+fn try_move(what: &str, container: &mut Container) -> Result<(), String> {
     let hooks =
         DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(Carried::new()), held: &mut |_| Fate::Kill };
     let dumped = dump(&criu(), &container.dump_spec(), hooks);
     dumped.unwrap_or_else(|error| panic!("{what}: {}", fixture::chain(&error)));
     container.wait_until_gone();
-    container.restore(&mut |_| Ok(())).unwrap_or_else(|error| panic!("{what}: {error}"));
-    container.rounds.next();
+    container.restore(&mut |_| Ok(())).map(drop)
 }
 
 #[test]
 fn what_can_be_carried_is_no_blocker() {
-    ["inotify", "fanotify", "unix", "unix-half", "unix-backlog", "seqpacket"]
-        .into_iter()
-        .for_each(check_carried);
+    ["inotify", "fanotify", "unix", "unix-half", "seqpacket"].into_iter().for_each(check_carried);
     ["deleted", "mount-namespace", "bits32", "locks"].into_iter().for_each(check_carried);
 }
 
@@ -102,8 +104,15 @@ fn what_would_be_another_thing_after_a_restore() {
         "{blockers:?}"
     );
     // CRIU has nothing against it, and its eventfd is none.
-    move_on(what, &mut container);
-    assert_eq!(named(&container), Vec::<String>::new());
+    let undone = try_move(what, &mut container).expect_err("a difference");
+    assert!(undone.contains("eventfd-semaphore was 1 and would be lost"), "{undone}");
+}
+
+#[test]
+fn a_unix_client_that_waits_does_not_become_root() {
+    let what = "unix-backlog";
+    let undone = try_move(what, &mut Container::holding(what, &nothing)).expect_err("a difference");
+    assert!(undone.contains("a client that waits to be accepted"), "{undone}");
 }
 
 /// Kernels since 6.5 do (`fs/eventfd.c`).

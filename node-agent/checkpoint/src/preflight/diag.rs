@@ -59,6 +59,8 @@ pub(crate) struct UnixSocket {
     pub(crate) waiting: Vec<u64>,
     /// How many sockets may wait, if this socket listens.
     pub(crate) backlog: u32,
+    /// How many bytes the next read would get.
+    pub(super) unread: u32,
 }
 
 /// Connections that CRIU can't carry, because no process has them yet. They last for a moment only, unless the program
@@ -78,6 +80,8 @@ pub struct Handshakes {
     pub unsent: usize,
     /// The number of Unix connections that nobody has accepted. CRIU would make them again as root, or fail.
     pub unix_waiting: usize,
+    /// The number of named Unix sockets with unread datagrams. CRIU would confuse their senders.
+    pub unix_unread: usize,
 }
 
 /// A listening socket whose connections nobody accepts.
@@ -95,7 +99,10 @@ impl Handshakes {
     /// Whether there are no such connections, so that a dump may begin. `unread` and `unsent` aren't considered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.half_open == 0 && self.cut_short.is_empty() && self.unix_waiting == 0
+        self.waiting.is_empty()
+            && self.half_open == 0
+            && self.cut_short.is_empty()
+            && self.unix_waiting + self.unix_unread == 0
     }
 }
 
@@ -106,6 +113,7 @@ impl fmt::Display for Handshakes {
         });
         let others = [
             (self.unix_waiting, "Unix connections aren't accepted yet"),
+            (self.unix_unread, "named Unix sockets have unread datagrams"),
             (
                 self.cut_short.len().max(self.unsent),
                 "connections that the task has closed still have data to deliver",
@@ -128,11 +136,15 @@ pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
     let mut found = Handshakes::default();
     let of = |protocol, states| FAMILIES.map(|family| inet_request(family, protocol, states));
     let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | ENDING);
-    let requests = [&[unix_request(1 << LISTEN)][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
+    let requests = [&[unix_request()][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
     let mut answers = ask(pid, requests)?.into_iter();
-    let listeners = answers.next().transpose()?.unwrap_or_default();
-    found.unix_waiting =
-        listeners.iter().filter_map(|message| Some(unix_socket(message)?.1.waiting.len())).sum();
+    for message in answers.next().transpose()?.unwrap_or_default() {
+        let Some((_, socket)) = unix_socket(&message) else { continue };
+        let has_many_senders =
+            i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some() && socket.peer.is_none();
+        found.unix_waiting += socket.waiting.len();
+        found.unix_unread += usize::from(has_many_senders && socket.unread > 0);
+    }
     let messages = answers.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
     let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE);
     let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & ENDING != 0);
@@ -192,12 +204,12 @@ fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
 
 /// The Unix sockets of a process's network namespace, by their inodes.
 pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
-    let answers = ask(pid, vec![unix_request(u32::MAX)])?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    let answers = ask(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
     Ok(answers.concat().iter().filter_map(|message| unix_socket(message)).collect())
 }
 
-fn unix_request(states: u32) -> Vec<u8> {
-    let words = [states, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
+fn unix_request() -> Vec<u8> {
+    let words = [u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
     let words = words.iter().flat_map(|word| word.to_ne_bytes());
     family_byte(libc::AF_UNIX).into_iter().chain([0, 0, 0]).chain(words).collect()
 }
@@ -279,7 +291,7 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
             UNIX_WAITING => {
                 socket.waiting = (0..body.len()).step_by(4).map(|at| number(body, at).into()).collect();
             }
-            UNIX_QUEUES => socket.backlog = number(body, 4),
+            UNIX_QUEUES => (socket.unread, socket.backlog) = (number(body, 0), number(body, 4)),
             UNIX_SHUTDOWN => closed = body.first() == Some(&SHUT_BOTH),
             _other => {}
         }

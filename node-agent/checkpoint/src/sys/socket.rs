@@ -1,7 +1,7 @@
-//! Options of sockets by their level and number, as bytes.
+//! Options of sockets by their level and number, as bytes, and the files of Unix sockets.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// Reads an option. For some options the kernel first reads a question from `value`.
 pub(crate) fn get(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &mut [u8]) -> io::Result<()> {
@@ -20,4 +20,17 @@ pub(crate) fn set(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &[
     // SAFETY: `value` outlives the call, and `length` is its size.
     let done = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value.as_ptr().cast(), length) };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Opens the file that a **Unix** socket is bound to, with `O_PATH`.
+pub(crate) fn file(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    const SIOCUNIXFILE: libc::c_ulong = 0x89e0;
+    // Other files may take this request for another one.
+    if rustix::net::sockopt::socket_domain(socket)? != rustix::net::AddressFamily::UNIX {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    // SAFETY: the request has no argument.
+    let fd = nix::errno::Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), SIOCUNIXFILE, 0) })?;
+    // SAFETY: just made, and nobody else's.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

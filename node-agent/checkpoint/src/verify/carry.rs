@@ -5,20 +5,27 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileExt, fchown};
 use std::path::Path;
 
-use rustix::fs::{Mode, fchmod, fstatfs, inotify};
+use rustix::fs::{
+    AtFlags, Gid, Mode, OFlags, Uid, chownat, fchmod, fcntl_getfl, fcntl_setfl, fstat, fstatfs, inotify,
+    symlinkat,
+};
 use rustix::io::ioctl_fionread;
+use rustix::net::{connect, connect_unspec, getsockname};
 use rustix::process::Pid;
 use rustix::thread::{CapabilitySet, CpuSet, capabilities, sched_setaffinity, set_capabilities};
 
 use super::container::{Container, Fields, ProcDir, on_own_thread};
+use super::look::namespaces::{LINK, directory};
 use super::look::process::{COREDUMP_FILTER, LIMITS};
+use super::look::sockets::ERROR;
 use super::look::threads::{IO_PRIORITY, PROCESSORS, TIMER_SLACK};
 use super::snapshot::{Fact, Snapshot, Subject, words};
-use super::{Row, multicast, options};
+use super::{Row, multicast, options, timers};
 use crate::sys::sched;
 
 /// The first failure for each row and subject.
@@ -65,6 +72,15 @@ pub(super) fn give_back(had: &Snapshot, container: &Container, scratch: &Path) -
         };
         each(Row::Limits, &mut |fact| limit(container.pid_of(fact.subject)?, fact));
         each(Row::Tuning, &mut |fact| tune(reach.thread(fact.subject)?, fact));
+        each(Row::Timers, &mut |fact| match timers::is_carried(fact) {
+            true => timers::give_back(reach.descriptor(fact.subject)?, fact),
+            false => Ok(()),
+        });
+        each(Row::Queues, &mut |fact| match fact.name == ERROR.1 {
+            true => reset(reach.descriptor(fact.subject)?),
+            false => Ok(()),
+        });
+        each(Row::Namespaces, &mut |fact| link_in_dev(container.init, fact));
         each(Row::Owners, &mut |fact| own_as_before(reach.descriptor(fact.subject)?, fact, container));
         each(Row::SocketOptions, &mut |fact| {
             options::give_back(reach.descriptor(fact.subject)?.as_fd(), fact)
@@ -136,6 +152,35 @@ fn own_as_before(fd: &OwnedFd, fact: &Fact<'_>, container: &Container) -> io::Re
     let [user, group, mode] = fact.numbers()?;
     fchown(fd, container.users.outside(user), container.groups.outside(group))?;
     Ok(fchmod(fd, Mode::from_raw_mode(mode & 0o777))?)
+}
+
+/// Makes a link again that the program has made in `/dev`, as entry points do for `/dev/log`.
+fn link_in_dev(init: i32, fact: &Fact<'_>) -> io::Result<()> {
+    let name = fact.name.strip_prefix("/dev/").filter(|name| !name.contains('/'));
+    let Some((name, target)) = name.zip(fact.value.strip_prefix(LINK)) else { return Ok(()) };
+    let dev = directory(init, "/dev")?;
+    match symlinkat(target, &dev, name) {
+        Err(rustix::io::Errno::EXIST) => return Ok(()),
+        made => made?,
+    }
+    let owner = fstat(&dev)?;
+    let (user, group) = (Uid::from_raw(owner.st_uid), Gid::from_raw(owner.st_gid));
+    Ok(chownat(&dev, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Leaves `ECONNRESET` in a closed TCP socket. Without its error, a broken connection looks complete, and a refused one made.
+///
+/// The kernel does that when a connection is given up that was still being made. Nobody listens at port 0.
+fn reset(socket: &OwnedFd) -> io::Result<()> {
+    let mut nobody = SocketAddr::try_from(getsockname(socket)?)?;
+    nobody.set_port(0);
+    if nobody.is_ipv4() {
+        nobody.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let flags = fcntl_getfl(socket)?;
+    fcntl_setfl(socket, flags | OFlags::NONBLOCK)?;
+    let _in_progress = connect_unspec(socket).and_then(|()| connect(socket, &nobody));
+    Ok(connect_unspec(socket).and(fcntl_setfl(socket, flags))?)
 }
 
 /// Leaves one event in an inotify queue: `IN_Q_OVERFLOW`, which tells a program that it has missed some (inotify(7)).

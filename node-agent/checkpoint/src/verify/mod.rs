@@ -19,7 +19,9 @@ mod multicast;
 mod options;
 mod peers;
 mod snapshot;
+mod socket_files;
 mod table;
+mod timers;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -71,7 +73,7 @@ pub enum VerifyError {
     #[error("the restored task is outside of its sandbox: {0}")]
     Unconfined(String),
     /// The restored container differs from the frozen one.
-    #[error("the move would change the task: {0}")]
+    #[error("the move would change the task: {0} (see \"Verified, or undone\" in docs/compatibility.md)")]
     Changed(String),
 }
 
@@ -122,6 +124,7 @@ impl Reading {
         let had = had.map_err(VerifyError::Snapshot)?;
         let container = Container::find(init, freezer, Side::Target).map_err(VerifyError::Look)?;
         if verify != Verify::WithoutCarrying {
+            socket_files::rename_again(&had, &container).map_err(VerifyError::Carry)?;
             peers::listen_again(&had, &container).map_err(VerifyError::Carry)?;
         }
         Ok(Expected { had, container })

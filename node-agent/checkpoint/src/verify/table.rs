@@ -38,7 +38,7 @@ compared! {
     Scheduling "scheduling" Criu "Policy, nice value, `oom_score_adj`, personality"
     Tuning "tuning" Dray "Pinned processors (the target must have them), I/O priority, timer slack, `coredump_filter`"
     Signals "signals" Criu "Which signals are blocked, ignored, caught and pending"
-    Timers "timers" Criu "POSIX timers with their clocks and signals; the clock and interval of a timerfd"
+    Timers "timers" Both "POSIX timers with their clocks and signals; the clock and interval of a timerfd, and whether it is disarmed"
     Directories "directories" Criu "Working directory, root directory, umask"
     Terminals "terminal" Both "The controlling terminal, its foreground group, and the modes and size of open terminals"
     Mappings "mappings" Criu "Addresses, protection, file and offset; what `mlock` and `madvise` have set"
@@ -47,12 +47,12 @@ compared! {
     Locks "locks" Both "POSIX locks, open file description locks, `flock`, leases"
     Events "events" Criu "What epoll, inotify and signalfd watch for; the count of an eventfd"
     UnreadEvents "inotify events" Dray "Unread events become one `IN_Q_OVERFLOW`, which tells the program to look again"
-    Sockets "sockets" Criu "Kind, addresses, the other end, the backlog of a listener"
-    Queues "queues" Criu "How much waits in pipes, Unix sockets and TCP connections with others; whether the input has ended"
+    Sockets "sockets" Both "Kind, addresses, the file of a Unix socket (also if it was renamed), the other end, the backlog of a listener"
+    Queues "queues" Both "How much waits in pipes, Unix sockets and TCP connections with others; whether the input has ended; urgent data, which is never carried. The unread error of a TCP connection becomes `ECONNRESET`"
     SocketOptions "socket options" Both "About a hundred options of sockets, IP, IPv6, TCP, UDP and netlink, with congestion control"
     Multicast "multicast groups" Dray "The groups of each socket, with their lists of sources"
     Peers "peer credentials" Dray "`SO_PEERCRED` of Unix connections, and what a listener's later clients are told"
-    Namespaces "namespaces" Criu "Host name; mounts with their flags; System V objects. A POSIX message queue is never carried"
+    Namespaces "namespaces" Both "Host name; mounts with their flags; System V objects; links in `/dev`. Other new files there and POSIX message queues are never carried"
 }
 
 /// What is carried without being compared, and why.
@@ -85,6 +85,16 @@ const NOT_OFFERED: &[(&str, &str)] = &[
 /// What a move changes, and how.
 const CHANGES: &[(&str, &str)] = &[
     (
+        "Calls that wait, such as `nanosleep`, `poll`, `epoll_wait` or a long `write`",
+        "They may return early, as after a signal: with `EINTR`, or with a part done. An undone move and a checkpoint do that, too",
+    ),
+    (
+        "The next process id; a stopped child",
+        "Free ids are used again from the lowest on. A parent hears once more that its child has stopped",
+    ),
+    ("A file made with `O_TMPFILE`", "It keeps its contents, but `linkat` can't give it a name any more"),
+    ("An empty Unix datagram that waits behind others", "It is lost, with those that follow it"),
+    (
         "The sandbox of a task that an earlier version has started",
         "It gets the target's seccomp filter and hidden paths, too, and loses `NET_RAW` unless its manifest asks for it",
     ),
@@ -94,12 +104,12 @@ const CHANGES: &[(&str, &str)] = &[
     ),
     (
         "Inode and device numbers outside of volumes; the `ctime` and directory order of such files",
-        "They are the target's. In a volume they stay",
+        "They are the target's. In a volume they stay. A directory that is half read may skip or repeat names",
     ),
     ("What belongs to the machine: kernel, processors, NUMA policies, boot id", "They are the target's"),
     ("Hard limits above those of the target's agent", "They are lowered to those"),
     (
-        "Unread UDP datagrams, and errors that wait in a socket",
+        "Unread and half-written UDP datagrams; errors in UDP sockets, and behind unread data",
         "They are lost. Dray first tries to freeze at a moment without datagrams",
     ),
     (

@@ -97,7 +97,7 @@ pub enum Hook {
 pub enum Backing {
     /// A tmpfs. When the container moves, the agent carries its content.
     Tmpfs,
-    /// The tmpfs of device nodes. When the container moves, the agent carries the other files in it.
+    /// The tmpfs of device nodes. When the container moves, only the links in it are carried.
     Devices,
     /// A file or directory of the node.
     Bind,

@@ -53,6 +53,8 @@ os.sched_setaffinity(pinned.native_id, [min(os.sched_getaffinity(0))])
 libc.prctl(29, 1234), libc.syscall(251, 1, 0, 3 << 13)
 os.umask(0o456)
 libc.timerfd_settime(libc.timerfd_create(1, 0), 0, struct.pack("4q", 7654321, 0, 7654321, 0), None)
+ticker, disarmed = libc.timerfd_create(1, 0), libc.timerfd_create(1, 0)
+libc.timerfd_settime(ticker, 0, struct.pack("4q", 0, 10**6, 0, 10**6), None), libc.timerfd_settime(disarmed, 1, bytes(32), None)
 terminal = pty.openpty()
 termios.tcsetwinsize(terminal[0], (24, 43210))
 file = os.open("/tmp/file", os.O_RDWR | os.O_CREAT)
@@ -72,6 +74,13 @@ libc.inotify_add_watch(inotify, b"/tmp/watched", 0x100), os.mkdir("/tmp/watched/
 server = create_server(("", 7000), backlog=1357)
 tcp = create_connection(("127.0.0.1", 7000))
 accepted = server.accept()
+broken = create_connection(("127.0.0.1", 7000))
+with server.accept()[0] as breaker:
+    breaker.setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("2i", 1, 0))
+errors = select.poll()
+errors.register(broken), errors.register(disarmed)
+renamed = socket(AF_UNIX)
+renamed.bind("/tmp/draft"), renamed.listen(), os.rename("/tmp/draft", "/tmp/renamed"), os.symlink("/tmp/renamed", "/dev/log")
 udp = socket(AF_INET, SOCK_DGRAM)
 udp.bind(("", 5000))
 udp.setsockopt(IPPROTO_IP, IP_ADD_MEMBERSHIP, inet_aton("239.1.2.3") + bytes(4))
@@ -91,11 +100,14 @@ calls = [(444, 0, 0, 1), (462, 0, 0, 0), (330, 0, 0), (157, 65, 1, 0, 0, 0)]
 print("not offered:", [libc.syscall(*call) == -1 and ctypes.get_errno() for call in calls])
 signal.signal(signal.SIGUSR1, lambda *_: print("inotify:", struct.unpack("iI8x", os.read(inotify, 99))))
 while True:
+    os.read(ticker, 8)
+    with socket(AF_UNIX) as fresh:
+        fresh.connect("/dev/log"), renamed.accept()
     with unix("connect", "stranger") as fresh:
         served.send(b"?")
         peers = peer(served), served.recv(99), peer(fresh)
     print("has:", (
-        peers,
+        peers, [(fd, events & select.POLLERR) for fd, events in errors.poll(0)],
         [sock.getsockopt(level, option, 4) for sock, level, option, _ in options],
         "030201EF" in open("/proc/net/igmp").read(), open("/proc/net/mcfilter").read().split()[-4:],
         os.sched_getaffinity(pinned.native_id), libc.prctl(30), libc.syscall(252, 1, 0), open("/proc/self/coredump_filter").read(),

@@ -40,8 +40,9 @@ pub(super) fn note(
         // A terminal that was opened by `TIOCGPTPEER` shows that call's `O_CLOEXEC` for ever, whatever its descriptor has.
         let lasting =
             if link.starts_with("/dev/pts/") { LASTING_FLAGS & !libc::O_CLOEXEC } else { LASTING_FLAGS };
-        if note_info(holder.subject(), &infos.read(&name)?, lasting, into) & libc::O_PATH == 0 {
-            objects.extend(Object::of(holder, &link, links.stat(&name)?));
+        let info = infos.read(&name)?;
+        if note_info(holder.subject(), &info, lasting, into) & libc::O_PATH == 0 {
+            objects.extend(Object::of(holder, &link, &info, links.stat(&name)?));
         }
     }
     Ok(objects)

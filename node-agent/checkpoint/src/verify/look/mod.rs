@@ -2,8 +2,8 @@
 
 mod descriptors;
 mod mappings;
-mod namespaces;
-mod objects;
+pub(super) mod namespaces;
+pub(super) mod objects;
 pub(super) mod process;
 pub(super) mod sockets;
 pub(super) mod threads;

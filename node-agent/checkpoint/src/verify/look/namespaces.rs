@@ -1,9 +1,9 @@
 //! What a container has in its namespaces, whether or not a process uses it.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::{fs, io};
 
-use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fstatfs, open, openat2};
+use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
 use crate::verify::Row;
@@ -17,18 +17,17 @@ const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
 /// The tables in `/proc/sysvipc`. Their first four columns are key, id, mode and size.
 const IPC_TABLES: [&str; 3] = ["shm", "sem", "msg"];
 
-/// The type of the file system that shows POSIX message queues (statfs(2)).
-const MQUEUE_MAGIC: i64 = 0x1980_0202;
+/// The directories whose files are sent with no tree. The second shows the POSIX message queues.
+const UNSENT: [&str; 2] = ["/dev", "/dev/mqueue"];
+const FILES_MAX: usize = 1000;
+
+pub(in crate::verify) const LINK: &str = "a link to ";
 
 pub(super) fn note(container: &Container, into: &mut Snapshot) -> io::Result<()> {
     note_mounts(&ProcDir::of(container.init)?.read("mountinfo")?, into);
-    for queue in message_queues(container.init).unwrap_or_default() {
-        into.note(
-            Row::Namespaces,
-            Subject::Container,
-            format_args!("the POSIX message queue {queue}"),
-            "there",
-        );
+    for path in UNSENT {
+        // A container may lack the directory.
+        directory(container.init, path).map_or(Ok(()), |dir| note_files(path, &dir, into))?;
     }
     on_own_thread(|| {
         let kinds = ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME
@@ -58,14 +57,26 @@ fn note_mounts(mountinfo: &str, into: &mut Snapshot) {
     }
 }
 
-/// The names of the POSIX message queues. An error if the container's first process doesn't see them.
-fn message_queues(init: i32) -> io::Result<Vec<String>> {
+/// Opens a directory of the container, without following links.
+pub(in crate::verify) fn directory(init: i32, path: &str) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = open(format!("/proc/{init}/root"), flags, Mode::empty())?;
-    let dir = openat2(root, "dev/mqueue", flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
-    if fstatfs(&dir)?.f_type != MQUEUE_MAGIC {
-        return Err(io::ErrorKind::NotFound.into());
+    Ok(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS)?)
+}
+
+fn note_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()> {
+    for entry in Dir::read_from(dir)?.take(FILES_MAX) {
+        let entry = entry?;
+        let what = match entry.file_type() {
+            FileType::Symlink => {
+                format!("{LINK}{}", readlinkat(dir, entry.file_name(), [])?.as_bytes().escape_ascii())
+            }
+            // CRIU binds the sockets again that are in use.
+            FileType::Socket => continue,
+            _ => "there".to_owned(),
+        };
+        let name = entry.file_name().to_bytes().escape_ascii();
+        into.note(Row::Namespaces, Subject::Container, format_args!("{path}/{name}"), what);
     }
-    let names = Dir::new(dir)?.flatten().map(|entry| entry.file_name().to_bytes().escape_ascii().to_string());
-    Ok(names.filter(|name| name != "." && name != "..").collect())
+    Ok(())
 }

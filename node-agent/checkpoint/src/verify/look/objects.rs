@@ -1,10 +1,12 @@
-//! What only a duplicate of a descriptor tells: of pipes, sockets, terminals, deleted files and inotify.
+//! What only a duplicate of a descriptor tells: of pipes, sockets, terminals, deleted files, timers and inotify.
 
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
 use std::{fmt, io};
 
 use nix::fcntl::{FcntlArg, fcntl};
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FileType, Stat, fcntl_get_seals, major, minor};
 use rustix::io::ioctl_fionread;
 use rustix::termios::{tcgetattr, tcgetwinsize};
@@ -12,10 +14,10 @@ use rustix::termios::{tcgetattr, tcgetwinsize};
 use super::sockets;
 use crate::manifest::StdioPipes;
 use crate::preflight::diag::{UnixSocket, unix_sockets};
-use crate::verify::Row;
 use crate::verify::container::Container;
 use crate::verify::multicast::{self, Group};
 use crate::verify::snapshot::{Snapshot, Subject, words};
+use crate::verify::{Row, timers};
 
 pub(super) const UNREAD_BYTES: &str = "the number of unread bytes";
 
@@ -37,6 +39,7 @@ enum Kind {
     Terminal,
     Deleted,
     Inotify,
+    Timer { is_absolute: bool },
 }
 
 /// What a descriptor leads to.
@@ -70,10 +73,13 @@ impl fmt::Display for Holder {
 
 impl Object {
     /// Nothing for a plain file, and for others of which `fdinfo` tells everything.
-    pub(super) fn of(holder: Holder, link: &str, stat: Stat) -> Option<Self> {
+    pub(super) fn of(holder: Holder, link: &str, info: &str, stat: Stat) -> Option<Self> {
         let device = (major(stat.st_rdev), minor(stat.st_rdev));
         let kind = match FileType::from_raw_mode(stat.st_mode) {
             _ if link == "anon_inode:inotify" => Kind::Inotify,
+            _ if link == "anon_inode:[timerfd]" => {
+                Kind::Timer { is_absolute: !info.contains("settime flags: 00") }
+            }
             FileType::Fifo => Kind::Pipe,
             FileType::Socket => Kind::Socket,
             FileType::CharacterDevice if device.0 == PTY_SLAVES || device == PTY_MASTER => Kind::Terminal,
@@ -85,7 +91,8 @@ impl Object {
 
     /// Device and inode, if they tell this object from others.
     pub(super) fn identity(&self) -> Option<(u64, u64)> {
-        (!matches!(self.kind, Kind::Terminal | Kind::Inotify)).then_some((self.stat.st_dev, self.stat.st_ino))
+        matches!(self.kind, Kind::Pipe | Kind::Socket | Kind::Deleted)
+            .then_some((self.stat.st_dev, self.stat.st_ino))
     }
 }
 
@@ -113,7 +120,10 @@ pub(super) fn note(object: &Object, around: &Surroundings<'_>, into: &mut Snapsh
         Kind::Pipe => {
             into.note(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
             into.note(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);
+            let has_ended = events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
+            into.note(Row::Queues, subject, "the input", if has_ended { "ended" } else { "open" });
         }
+        Kind::Timer { is_absolute } => timers::note(&fd, is_absolute, (subject, container.side), into)?,
         Kind::Terminal => note_terminal(subject, &fd, into),
         Kind::Deleted => {
             into.note(Row::Descriptors, subject, "the size", stat.st_size);
@@ -144,4 +154,15 @@ fn note_terminal(subject: Subject, terminal: &OwnedFd, into: &mut Snapshot) {
     ];
     into.note(Row::Terminals, subject, "the set of modes", words(bits));
     into.note(Row::Terminals, subject, "the size", format_args!("{}x{}", size.ws_col, size.ws_row));
+}
+
+/// What poll(2) says of a descriptor.
+pub(in crate::verify) fn events(
+    fd: BorrowedFd<'_>,
+    wanted: PollFlags,
+    wait: Duration,
+) -> io::Result<PollFlags> {
+    let (mut asked, wait) = ([PollFd::new(&fd, wanted)], wait.try_into().map_err(io::Error::other)?);
+    rustix::io::retry_on_intr(|| poll(&mut asked, Some(&wait)))?;
+    Ok(asked[0].revents())
 }

@@ -3,23 +3,31 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::PollFlags;
 use rustix::io::ioctl_fionread;
 use rustix::net::{getpeername, getsockname};
 
-use super::objects::{Object, Surroundings, UNREAD_BYTES};
+use super::objects::{Object, Surroundings, UNREAD_BYTES, events};
 use crate::sys::{socket, unacknowledged_bytes};
 use crate::verify::container::Side;
 use crate::verify::options::{self, Socket};
 use crate::verify::snapshot::{Snapshot, Subject, words};
-use crate::verify::{Row, multicast, peers};
+use crate::verify::{Row, multicast, peers, socket_files};
 
 pub(in crate::verify) const BACKLOG: &str = "the backlog";
 
-/// Of `struct tcp_info`: how much is read, two states, and where a listener has its backlog.
+/// Events of poll(2), and what they mean.
+pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");
+const INPUT: (PollFlags, &str) = (PollFlags::IN, "something to read");
+const URGENT: (PollFlags, &str) = (PollFlags::PRI, "an urgent byte");
+const END: (PollFlags, &str) = (PollFlags::RDHUP, "the end of the input");
+
+/// Of `struct tcp_info`: how much is read, three states, and where a listener has its backlog.
 const INFO_BYTES: usize = 32;
 const ESTABLISHED: u8 = 1;
+const CLOSED: u8 = 7;
 const CLOSE_WAIT: u8 = 8;
 const BACKLOG_WORD: usize = 7;
 
@@ -65,6 +73,7 @@ fn note_unix(
     // A connection loses the name of the listener that has accepted it: the table says so.
     if let Some(name) = known.name.as_ref().filter(|_| socket.listens || socket.kind == libc::SOCK_DGRAM) {
         into.note(Row::Sockets, subject, "the address", name.escape_debug());
+        socket_files::note(socket.fd, subject, into);
     }
     if socket.listens {
         into.note(Row::Sockets, subject, BACKLOG, known.backlog);
@@ -74,6 +83,8 @@ fn note_unix(
         }
         return Ok(());
     }
+    // An empty datagram has no bytes to count.
+    note_events(socket, &[INPUT], subject, into)?;
     note_unread(socket, subject, into)
 }
 
@@ -89,8 +100,12 @@ fn note_tcp(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut Snapsh
             note_addresses((own, None), subject, into);
             into.note(Row::Sockets, subject, BACKLOG, u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]));
         }
-        // Within the task, data flows on while the processes stand still.
-        ESTABLISHED if is_local => note_addresses((own, peer), subject, into),
+        // Within the task, data may flow on while the processes stand still.
+        ESTABLISHED if is_local => {
+            note_addresses((own, peer), subject, into);
+            note_events(socket, &[URGENT], subject, into)?;
+        }
+        CLOSED if ioctl_fionread(socket.fd)? == 0 => note_events(socket, &[ERROR], subject, into)?,
         ESTABLISHED | CLOSE_WAIT if !is_local => {
             note_addresses((own, peer), subject, into);
             into.note(
@@ -125,12 +140,19 @@ fn note_addresses(
 
 fn note_unread(socket: &Socket<'_>, subject: Subject, into: &mut Snapshot) -> io::Result<()> {
     into.note(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(socket.fd)?);
-    let mut asked = [PollFd::new(&socket.fd, PollFlags::PRI | PollFlags::RDHUP)];
-    poll(&mut asked, Some(&Timespec::default()))?;
-    for (event, name) in [(PollFlags::PRI, "an urgent byte"), (PollFlags::RDHUP, "the end of the input")] {
-        if asked[0].revents().contains(event) {
-            into.note(Row::Queues, subject, name, "there");
-        }
-    }
+    note_events(socket, &[URGENT, END], subject, into)
+}
+
+fn note_events(
+    socket: &Socket<'_>,
+    wanted: &[(PollFlags, &str)],
+    subject: Subject,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let found = events(socket.fd, wanted.iter().map(|event| event.0).collect(), Duration::ZERO)?;
+    wanted
+        .iter()
+        .filter(|event| found.contains(event.0))
+        .for_each(|event| into.note(Row::Queues, subject, event.1, "there"));
     Ok(())
 }
