@@ -22,6 +22,7 @@
 //! - [`loopback`]: keeps the connections within a task still while CRIU works
 //! - [`files`]: a directory tree as a stream of checked chunks, and back
 
+pub mod bounded;
 pub mod criu;
 pub mod dirty;
 pub mod dump;

@@ -2,12 +2,14 @@
 
 use super::{Member, runtime_id, upper_dir};
 use crate::machine::Machine;
+use container_checkpoint::bounded::TEXT_BYTES_MAX;
 use container_checkpoint::preflight::Needs;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, open, openat, statat};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::fs;
+use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -49,7 +51,9 @@ fn deleted_files(pid: i32) -> Vec<PathBuf> {
         fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|fd| fd.path());
     let open =
         descriptors.filter(|fd| fd.read_link().is_ok_and(|to| to.to_string_lossy().ends_with(" (deleted)")));
-    let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
+    let mut maps = Vec::new();
+    let _ended = fs::File::open(format!("/proc/{pid}/maps"))
+        .map(|file| file.take(TEXT_BYTES_MAX).read_to_end(&mut maps));
     let mapped = |line: &str| {
         let (start, end) = line.strip_suffix(" (deleted)")?.split(' ').next()?.split_once('-')?;
         let [start, end] = [start, end].map(|address| address.trim_start_matches('0'));

@@ -19,6 +19,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::bounded;
 use crate::ranges::Ranges;
 
 /// The longest time that a read past the page cache is expected to take.
@@ -70,7 +71,7 @@ impl Recent {
 /// no.
 pub(super) fn reads_directly(pid: i32) -> bool {
     let fds = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let maps = || fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+    let maps = || bounded::text(format!("/proc/{pid}/maps")).unwrap_or_default();
     fds.map(|fd| fd.path()).any(|fd| is_file(&fd) && is_direct(&info_of(&fd))) || has_ring(&maps())
 }
 

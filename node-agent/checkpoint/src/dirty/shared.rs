@@ -8,7 +8,7 @@
 //! has no guard pages in it, which it could neither read nor write. If there is no such process, CRIU carries the segment.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -23,6 +23,7 @@ use super::maps::segments;
 use super::pagemap::has_guards;
 use super::read::{PAGE, PageBatch};
 use super::{ProcessScan, ScanError};
+use crate::bounded;
 use crate::ranges::{PAGE_BYTES, Ranges, Span};
 
 /// How many pages are read at a time: as many as fit a processor's cache.
@@ -79,7 +80,7 @@ impl Shared {
         processes.sort_unstable_by_key(|found| found.process);
         for found in processes {
             // If the mappings can't be read, the process has ended, or CRIU carries what it shares.
-            let maps = fs::read_to_string(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
+            let maps = bounded::text(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
             for mapped in segments(&maps) {
                 if self.segments.contains_key(&mapped.inode) {
                     continue;

@@ -1,6 +1,5 @@
 //! The memory of one process that is tracked.
 
-use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -11,6 +10,7 @@ use super::process::Identity;
 use super::read::PageBatch;
 use super::sums::Sums;
 use super::{Engine, entries, maps};
+use crate::bounded;
 use crate::inject::{InjectError, halted, visit_by_child};
 use crate::ranges::{Ranges, Span};
 use crate::sys::protect;
@@ -60,7 +60,7 @@ impl Tracked {
 
     /// Adds the pages that the process has written to in private mappings of files.
     pub(super) fn look_at_files(&mut self, pid: i32, found: &mut Found) -> io::Result<()> {
-        let files = maps::of_files(&fs::read_to_string(format!("/proc/{pid}/maps"))?);
+        let files = maps::of_files(&bounded::text(format!("/proc/{pid}/maps"))?);
         let mut pagemap = Pagemap::open(pid)?;
         files.iter().try_for_each(|span| pagemap.look_at_file(*span, found))?;
         self.files = files.into_iter().collect();
@@ -207,7 +207,7 @@ impl Tracked {
 
 /// The mappings whose pages can be read even while CRIU dumps the process.
 fn mappings(pid: i32) -> io::Result<Vec<Span>> {
-    let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
+    let maps = bounded::text(format!("/proc/{pid}/maps"))?;
     let first_code = maps::first_code(&maps);
     Ok(maps::carried(&maps).into_iter().filter(|span| Some(*span) != first_code).collect())
 }

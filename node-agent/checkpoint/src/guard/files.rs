@@ -64,7 +64,7 @@ pub(super) fn check(images: &Images<'_>, grant: &Grant, tree: &Tree) -> Result<(
             KIND_INET | KIND_PACKET => {
                 require!(may_be_raw, "a process has a raw socket, but the container lacks NET_RAW")
             }
-            KIND_INOTIFY => check_watches(&file.message(FILE_INOTIFY)?)?,
+            KIND_INOTIFY => check_watches(&file.message(FILE_INOTIFY)?, tree)?,
             kind => require!(
                 OTHER_KINDS.contains(&kind),
                 "a process has a kind of file ({kind}) that no container can open"
@@ -103,11 +103,14 @@ fn is_raw(socket: &Message<'_>) -> Result<bool, Malformed> {
 }
 
 /// Without a path CRIU opens a watched file by its handle, as root. A handle reaches every file of a disk.
-fn check_watches(inotify: &Message<'_>) -> Result<(), GuardError> {
+fn check_watches(inotify: &Message<'_>, tree: &Tree) -> Result<(), GuardError> {
     for watch in inotify.messages(INOTIFY_WATCHES) {
         let watch = watch?;
         let handle = watch.message(WATCH_HANDLE)?;
         require!(handle.has(HANDLE_PATH), "a process watches a file that has no path in the container");
+        // CRIU writes this path with or without a slash at its beginning. It opens a watched link itself.
+        let path: PathBuf = Path::new("/").join(handle.path(HANDLE_PATH)?).components().collect();
+        tree.check(&path, End::NotFollowed)?;
     }
     Ok(())
 }

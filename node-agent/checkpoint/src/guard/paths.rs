@@ -65,6 +65,14 @@ impl Tree {
             Content::Kernel => has_link_of_process(rest),
         };
         require!(!has_link, "the container uses {path:?}, and that path now leads through a symbolic link");
+        // The kernel asks who may use these only when they are opened, and CRIU opens them with all capabilities. The process may
+        // have become root since.
+        let shows_memory = matches!(mount.content, Content::Kernel)
+            && ["mem", "environ"].iter().any(|name| path.ends_with(name));
+        require!(
+            !shows_memory,
+            "the container has {path:?} open, and would get it back with the rights of root"
+        );
         Ok(mount)
     }
 }

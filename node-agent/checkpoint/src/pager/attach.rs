@@ -1,12 +1,13 @@
 //! Takes over the faults of a restored process, which is held and has not run yet.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
 use thiserror::Error;
 
+use crate::bounded;
 use crate::dirty::maps::{carried, of_files, segments};
 use crate::inject::{InjectError, Visit, visit};
 use crate::pages::{Extents, Taken, TakenProcess};
@@ -88,7 +89,7 @@ impl Process {
         stored: &TakenProcess,
     ) -> Result<Attached, AttachError> {
         let maps =
-            fs::read_to_string(format!("/proc/{}/maps", self.pid)).map_err(self.step("read the mappings"))?;
+            bounded::text(format!("/proc/{}/maps", self.pid)).map_err(self.step("read the mappings"))?;
         let memory: Ranges = carried(&maps).into_iter().collect();
         let shared = segments(&maps).into_iter().map(|segment| segment.span);
         let unheard: Ranges = shared.chain(of_files(&maps)).collect();

@@ -12,6 +12,7 @@ use super::diag::{UnixSocket, Waiting};
 use super::judge::QUEUED_SIGNALS_MAX;
 use super::report::Name;
 use super::target::kibibytes;
+use crate::bounded;
 use crate::locks;
 pub(super) use budget::Budget;
 use descriptor::descriptors;
@@ -207,7 +208,7 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
 
 /// The mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
 fn mappings(base: &Path, budget: &mut Budget) -> io::Result<Vec<Mapping>> {
-    let text = fs::read_to_string(base.join("maps"))?;
+    let text = bounded::text(base.join("maps"))?;
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in text.lines() {

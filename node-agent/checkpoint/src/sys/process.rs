@@ -1,4 +1,4 @@
-//! Compares processes (kcmp(2)).
+//! Compares processes (kcmp(2)), and marks their shared memory.
 
 use std::cmp::Ordering;
 use std::io;
@@ -15,4 +15,11 @@ pub(crate) fn compare_memory(one: i32, other: i32) -> io::Result<Ordering> {
         2 => Ok(Ordering::Greater),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Gives a System V segment a command that takes no argument (shmctl(2)).
+pub(crate) fn control_segment(id: i32, command: i32) -> io::Result<()> {
+    // SAFETY: without a buffer the call touches no memory of ours.
+    nix::errno::Errno::result(unsafe { libc::shmctl(id, command, std::ptr::null_mut()) })?;
+    Ok(())
 }

@@ -25,7 +25,8 @@ use super::look::process::{COREDUMP_FILTER, LIMITS};
 use super::look::sockets::ERROR;
 use super::look::threads::{IO_PRIORITY, PROCESSORS, TIMER_SLACK};
 use super::snapshot::{Fact, Snapshot, Subject, words};
-use super::{Row, multicast, options, timers};
+use super::{Row, ipc, multicast, options, timers};
+use crate::inject::visit;
 use crate::sys::sched;
 
 /// The first failure for each row and subject.
@@ -56,8 +57,25 @@ pub(super) fn within_own_limits(mut had: Snapshot) -> Snapshot {
     had
 }
 
+/// Has each process take the personality again that `setarch` has given it. Call this at `post-restore`.
+pub(super) fn personalities(had: &Snapshot, container: &Container) -> io::Result<()> {
+    /// `PER_LINUX32` and `UNAME26`. The seccomp filter allows no more.
+    const ALLOWED: u64 = 0x2_0008;
+    for fact in had.facts(Row::Scheduling).filter(|fact| fact.name == "personality") {
+        let wanted = u64::from_str_radix(fact.value, 16).map_err(|_| fact.malformed())? & ALLOWED;
+        if wanted != 0 {
+            let set = visit(container.pid_of(fact.subject)?, |visit| {
+                visit.call(libc::SYS_personality, [wanted, 0, 0, 0, 0, 0])
+            });
+            set.map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn give_back(had: &Snapshot, container: &Container, scratch: &Path) -> io::Result<Failures> {
     on_own_thread(|| {
+        ipc::enter(container.init)?;
         let mut own = capabilities(None)?;
         own.effective &= NEEDED;
         set_capabilities(None, own)?;
@@ -80,7 +98,7 @@ pub(super) fn give_back(had: &Snapshot, container: &Container, scratch: &Path) -
             true => reset(reach.descriptor(fact.subject)?),
             false => Ok(()),
         });
-        each(Row::Namespaces, &mut |fact| link_in_dev(container.init, fact));
+        each(Row::Namespaces, &mut |fact| link_in_dev(container.init, fact).and(ipc::give_back(fact)));
         each(Row::Owners, &mut |fact| own_as_before(reach.descriptor(fact.subject)?, fact, container));
         each(Row::SocketOptions, &mut |fact| {
             options::give_back(reach.descriptor(fact.subject)?.as_fd(), fact)

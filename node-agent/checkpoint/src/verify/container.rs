@@ -8,17 +8,22 @@ use std::os::fd::OwnedFd;
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use rustix::buffer::spare_capacity;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, openat, readlinkat, statat};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 use super::snapshot::{Snapshot, Subject};
+use crate::bounded::TEXT_BYTES_MAX;
 use crate::dirty::processes;
 use crate::freezer::Freezer;
 
 /// How many threads look at a container at most.
 const LOOKING_THREADS_MAX: usize = 8;
+
+/// How long each part of a look may take. A container chooses how much there is to look at, and stands still meanwhile.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many bytes of a file in `/proc` are read at a time.
 const READ_BYTES: usize = 4096;
@@ -149,6 +154,9 @@ impl ProcDir {
         let file = openat(&self.dir, name, OFlags::CLOEXEC, Mode::empty()).map_err(failed)?;
         let mut bytes = Vec::with_capacity(READ_BYTES);
         while rustix::io::read(&file, spare_capacity(&mut bytes)).map_err(failed)? > 0 {
+            if bytes.len() as u64 > TEXT_BYTES_MAX {
+                return Err(failed(rustix::io::Errno::FBIG));
+            }
             bytes.reserve(READ_BYTES / 2);
         }
         Ok(String::from_utf8(bytes)
@@ -212,7 +220,11 @@ pub(super) fn look_at_each<T: Sync, R: Send>(
     into: &mut Snapshot,
     look: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
 ) -> io::Result<Vec<R>> {
-    let next = AtomicUsize::new(0);
+    let (next, began) = (AtomicUsize::new(0), Instant::now());
+    let look = |item, into: &mut Snapshot| match began.elapsed() < LOOK_TIMEOUT {
+        true => look(item, into),
+        false => Err(io::Error::other(format!("it has more than can be looked at in {LOOK_TIMEOUT:?}"))),
+    };
     let work = |into: &mut Snapshot| -> io::Result<BTreeMap<usize, R>> {
         let turns = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
         turns.take_while(|at| *at < items.len()).map(|at| Ok((at, look(&items[at], into)?))).collect()

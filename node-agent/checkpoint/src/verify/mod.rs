@@ -8,12 +8,13 @@
 //!
 //! Both looks ask the kernel, and never CRIU or its images. [`Row`] lists what is compared.
 //!
-//! A snapshot is another node's word. So `carry` does nothing for it that the container couldn't do itself.
+//! A snapshot is another node's word. So `carry` acts only within the container, and without the node's privileges.
 //! `confined` checks the restored container against this node's own grant, whatever the snapshot says.
 
 mod carry;
 mod confined;
 mod container;
+mod ipc;
 mod look;
 mod multicast;
 mod options;
@@ -125,6 +126,7 @@ impl Reading {
         let container = Container::find(init, freezer, Side::Target).map_err(VerifyError::Look)?;
         if verify != Verify::WithoutCarrying {
             socket_files::rename_again(&had, &container).map_err(VerifyError::Carry)?;
+            carry::personalities(&had, &container).map_err(VerifyError::Carry)?;
             peers::listen_again(&had, &container).map_err(VerifyError::Carry)?;
         }
         Ok(Expected { had, container })

@@ -25,6 +25,9 @@ const ALWAYS: &[i32] = &[];
 /// The longest value is a `struct timeval`.
 const VALUE_BYTES_MAX: usize = 16;
 
+/// The options that can need a capability. The carrying thread has all capabilities in the container, so it never sets these.
+const PRIVILEGED: [&str; 3] = ["SO_MARK", "SO_PRIORITY", "IP_TRANSPARENT"];
+
 /// The one option whose value is a text.
 const CONGESTION: &str = "TCP_CONGESTION";
 
@@ -42,7 +45,7 @@ const DISTURBED: Group = Group {
     options: &[("SO_REUSEADDR", 2, ALWAYS), ("SO_PEEK_OFF", 42, &[-1])],
 };
 
-/// The order is that in which they are set: `IP_TOS` changes `SO_PRIORITY`, and the size of a buffer changes `SO_BUF_LOCK`.
+/// The order is that in which they are set: the size of a buffer changes `SO_BUF_LOCK`.
 #[rustfmt::skip]
 const GROUPS: [Group; 11] = [
     Group { level: IPPROTO_IP, applies: |socket| socket.is_ip(), options: &[
@@ -112,7 +115,9 @@ pub(super) struct Socket<'a> {
 impl<'a> Socket<'a> {
     pub(super) fn of(fd: BorrowedFd<'a>) -> io::Result<Self> {
         let number = |option| read(fd, SOL_SOCKET, ("", option, OFF)).map(|value| value[0]);
-        let (family, kind) = (number(libc::SO_DOMAIN)?, number(libc::SO_TYPE)?);
+        let family = number(libc::SO_DOMAIN)?;
+        // Netlink makes no difference between its two types, and CRIU always chooses this one.
+        let kind = if family == libc::AF_NETLINK { libc::SOCK_RAW } else { number(libc::SO_TYPE)? };
         Ok(Self {
             fd,
             family,
@@ -174,7 +179,7 @@ pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     let found =
         all.find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?)));
     let ((level, spec), wanted) = (found.ok_or_else(|| fact.malformed())?, fact.list::<i32>()?);
-    if read(fd, level, spec)? == wanted {
+    if PRIVILEGED.contains(&fact.name) || read(fd, level, spec)? == wanted {
         return Ok(());
     }
     socket::set(fd, (level, spec.1), &wanted.into_iter().flat_map(i32::to_ne_bytes).collect::<Vec<_>>())

@@ -35,7 +35,7 @@ compared! {
     Capabilities "capabilities" Criu "All five sets of each thread"
     Sandbox "sandbox" Criu "No-new-privileges, the seccomp mode and the number of filters"
     Limits "limits" Both "All sixteen resource limits, soft and hard"
-    Scheduling "scheduling" Criu "Policy, nice value, `oom_score_adj`, personality"
+    Scheduling "scheduling" Both "Policy, nice value, `oom_score_adj`, the personality of the first thread"
     Tuning "tuning" Dray "Pinned processors (the target must have them), I/O priority, timer slack, `coredump_filter`"
     Signals "signals" Criu "Which signals are blocked, ignored, caught and pending"
     Timers "timers" Both "POSIX timers with their clocks and signals; the clock and interval of a timerfd, and whether it is disarmed"
@@ -47,7 +47,7 @@ compared! {
     Locks "locks" Both "POSIX locks, open file description locks, `flock`, leases"
     Events "events" Criu "What epoll, inotify and signalfd watch for; the count of an eventfd"
     UnreadEvents "inotify events" Dray "Unread events become one `IN_Q_OVERFLOW`, which tells the program to look again"
-    Sockets "sockets" Both "Kind, addresses, the file of a Unix socket (also if it was renamed), the other end, the backlog of a listener"
+    Sockets "sockets" Both "Kind, addresses, the file of a Unix socket (also if it was renamed or linked), the other end, the backlog of a listener"
     Queues "queues" Both "How much waits in pipes, Unix sockets and TCP connections with others; whether the input has ended; urgent data, which is never carried. The unread error of a TCP connection becomes `ECONNRESET`"
     SocketOptions "socket options" Both "About a hundred options of sockets, IP, IPv6, TCP, UDP and netlink, with congestion control"
     Multicast "multicast groups" Dray "The groups of each socket, with their lists of sources"
@@ -130,7 +130,7 @@ const CHANGES: &[(&str, &str)] = &[
         "They are lost",
     ),
     (
-        "`SEM_UNDO`, `MCL_FUTURE`, `PR_SET_SPECULATION_CTRL`, `PR_SET_PTRACER`, names of anonymous and of deleted mappings",
+        "`SEM_UNDO`, `F_NOTIFY`, the credentials of unread messages, `MCL_FUTURE`, `PR_SET_SPECULATION_CTRL`, `PR_SET_PTRACER`, names of anonymous and of deleted mappings",
         "They are lost",
     ),
 ];

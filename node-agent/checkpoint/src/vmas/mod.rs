@@ -17,6 +17,7 @@ mod btf;
 mod flags;
 mod walk;
 
+use crate::bounded;
 pub(crate) use flags::NAMES;
 pub(crate) use walk::Mapping;
 use walk::Walker;
@@ -46,7 +47,7 @@ fn walker() -> Option<&'static Walker> {
 }
 
 fn compose(pid: i32, walker: &Walker) -> io::Result<String> {
-    let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
+    let maps = bounded::text(format!("/proc/{pid}/maps"))?;
     let mut mappings = walker.walk(pid)?.into_iter();
     let mut text = String::with_capacity(maps.len() * 2);
     for line in maps.lines() {

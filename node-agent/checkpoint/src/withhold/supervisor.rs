@@ -16,6 +16,7 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 use super::answer::{looks_for_pages, read_rest, scan_rest};
 use super::gate::Gate;
 use super::{Carried, filter};
+use crate::bounded;
 use crate::dirty::maps;
 use crate::inject::{InjectError, Visit};
 use crate::ranges::{Ranges, Span};
@@ -66,7 +67,7 @@ struct Supervisor {
 fn segments(carried: &Carried) -> BTreeSet<u64> {
     let of = |(pid, ranges): (&i32, &Ranges)| {
         // If a process's mappings can't be read, CRIU carries its shared memory, too.
-        let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+        let maps = bounded::text(format!("/proc/{pid}/maps")).unwrap_or_default();
         let ours = maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
         ours.map(|segment| segment.inode).collect::<Vec<_>>()
     };

@@ -115,6 +115,7 @@ const FORGERIES: &[Forgery] = &[
     }),
     ("tree of mounts", |dir| edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(4, [1]))),
     ("symbolic link", |dir| rename_files(dir, "/proc/self/fd/60")),
+    ("rights of root", |dir| rename_files(dir, "/proc/1/mem")),
     ("no plain path", |dir| rename_files(dir, "/../etc")),
     ("descriptor of this node", |dir| rename_files(dir, "/shared-pids")),
     ("kind of file (15)", |dir| set(dir, "files", &[1], 15)),

@@ -25,7 +25,7 @@ def shared_port():
 
 def stranger():
     """Process 2: another user, who is a client of process 1 and a server, too."""
-    os.setpgid(0, 0)
+    os.setpgid(0, 0), libc.personality(8)
     os.setgid(USER), os.setuid(USER)
     libc.prctl(15, b"stranger"), libc.prctl(38, 1, 0, 0, 0)
     signal.pthread_sigmask(signal.SIG_BLOCK, [1, 3, 10, 12, 21])
@@ -67,6 +67,8 @@ poller.register(counter, select.EPOLLIN | select.EPOLLONESHOT), poller.poll()
 pipe = os.pipe()
 fcntl.fcntl(pipe[0], fcntl.F_SETPIPE_SZ, 1 << 17), os.write(pipe[1], b"unread")
 libc.semget(3210987, 1, 0o1600)
+segment = libc.shmget(0, 4096, 0o600)
+libc.shmat(segment, None, 0), libc.shmctl(segment, 0, None)
 os.mkdir("/tmp/watched")
 inotify = libc.inotify_init()
 libc.inotify_add_watch(inotify, b"/tmp/watched", 0x100), os.mkdir("/tmp/watched/new")
@@ -81,6 +83,9 @@ errors = select.poll()
 errors.register(broken), errors.register(disarmed)
 renamed = socket(AF_UNIX)
 renamed.bind("/tmp/draft"), renamed.listen(), os.rename("/tmp/draft", "/tmp/renamed"), os.symlink("/tmp/renamed", "/dev/log")
+linked = socket(AF_UNIX)
+linked.bind("/tmp/draft2"), os.link("/tmp/draft2", "/tmp/linked"), os.remove("/tmp/draft2"), linked.listen()
+routes = socket(AF_NETLINK, SOCK_DGRAM)
 udp = socket(AF_INET, SOCK_DGRAM)
 udp.bind(("", 5000))
 udp.setsockopt(IPPROTO_IP, IP_ADD_MEMBERSHIP, inet_aton("239.1.2.3") + bytes(4))
@@ -103,6 +108,8 @@ while True:
     os.read(ticker, 8)
     with socket(AF_UNIX) as fresh:
         fresh.connect("/dev/log"), renamed.accept()
+    with socket(AF_UNIX) as fresh:
+        fresh.connect("/tmp/linked"), linked.accept()
     with unix("connect", "stranger") as fresh:
         served.send(b"?")
         peers = peer(served), served.recv(99), peer(fresh)

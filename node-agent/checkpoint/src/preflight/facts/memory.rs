@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::bounded;
 use crate::preflight::target::kibibytes;
 
 /// How much memory one process has.
@@ -34,7 +35,7 @@ impl Memory {
         if memory.shared_bytes == 0 {
             return memory;
         }
-        let each = fs::read_to_string(base.join("smaps")).unwrap_or_default();
+        let each = bounded::text(base.join("smaps")).unwrap_or_default();
         Self { nameless_bytes: nameless(&each).min(memory.shared_bytes), ..memory }
     }
 

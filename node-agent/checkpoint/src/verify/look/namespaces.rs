@@ -1,21 +1,17 @@
 //! What a container has in its namespaces, whether or not a process uses it.
 
-use std::os::fd::{AsFd, OwnedFd};
-use std::{fs, io};
+use std::io;
+use std::os::fd::OwnedFd;
 
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
-use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
-use crate::verify::Row;
 use crate::verify::confined::mounts;
-use crate::verify::container::{Container, ProcDir, on_own_thread, pidfd};
+use crate::verify::container::{Container, ProcDir, on_own_thread};
 use crate::verify::snapshot::{Snapshot, Subject, words};
+use crate::verify::{Row, ipc};
 
 /// The options of a mount that restrict a program.
 const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
-
-/// The tables in `/proc/sysvipc`. Their first four columns are key, id, mode and size.
-const IPC_TABLES: [&str; 3] = ["shm", "sem", "msg"];
 
 /// The directories whose files are sent with no tree. The second shows the POSIX message queues.
 const UNSENT: [&str; 2] = ["/dev", "/dev/mqueue"];
@@ -30,9 +26,7 @@ pub(super) fn note(container: &Container, into: &mut Snapshot) -> io::Result<()>
         directory(container.init, path).map_or(Ok(()), |dir| note_files(path, &dir, into))?;
     }
     on_own_thread(|| {
-        let kinds = ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME
-            | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
-        move_into_thread_name_spaces(pidfd(container.init)?.as_fd(), kinds)?;
+        ipc::enter(container.init)?;
         let host = nix::unistd::gethostname()?;
         into.note(
             Row::Namespaces,
@@ -40,13 +34,7 @@ pub(super) fn note(container: &Container, into: &mut Snapshot) -> io::Result<()>
             "the host name",
             host.as_encoded_bytes().escape_ascii(),
         );
-        for table in IPC_TABLES {
-            for line in fs::read_to_string(format!("/proc/sysvipc/{table}"))?.lines().skip(1) {
-                let object = words(line.split_ascii_whitespace().take(4));
-                into.note(Row::Namespaces, Subject::Container, format_args!("a System V {table}"), object);
-            }
-        }
-        Ok(())
+        ipc::note(into)
     })
 }
 

@@ -71,9 +71,11 @@ fn note_unix(
         into.note(Row::Sockets, subject, "the descriptor at the other end", peer);
     }
     // A connection loses the name of the listener that has accepted it: the table says so.
-    if let Some(name) = known.name.as_ref().filter(|_| socket.listens || socket.kind == libc::SOCK_DGRAM) {
+    if let Some(name) =
+        known.name.as_ref().filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
+    {
         into.note(Row::Sockets, subject, "the address", name.escape_debug());
-        socket_files::note(socket.fd, subject, into);
+        socket_files::note(socket.fd, subject, around.container.init, into);
     }
     if socket.listens {
         into.note(Row::Sockets, subject, BACKLOG, known.backlog);
