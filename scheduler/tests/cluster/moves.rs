@@ -30,6 +30,8 @@ async fn with_source(lab: Lab, source: wire::Hello) -> (Lab, FakeAgent, FakeAgen
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
+    // A node that has been silent for 400 ms gets no task.
+    source.beat(0).await.unwrap();
     source.until(|assignment| assignment.tasks.len() == 1).await;
     source.beat(1).await.unwrap();
     source.report_running().await;
