@@ -138,13 +138,7 @@ pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
     let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | ENDING);
     let requests = [&[unix_request()][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
     let mut answers = ask(pid, requests)?.into_iter();
-    for message in answers.next().transpose()?.unwrap_or_default() {
-        let Some((_, socket)) = unix_socket(&message) else { continue };
-        let has_many_senders =
-            i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some() && socket.peer.is_none();
-        found.unix_waiting += socket.waiting.len();
-        found.unix_unread += usize::from(has_many_senders && socket.unread > 0);
-    }
+    add_unix(&answers.next().transpose()?.unwrap_or_default(), &mut found);
     let messages = answers.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
     let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE);
     let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & ENDING != 0);
@@ -310,6 +304,19 @@ fn unix_name(bytes: &[u8]) -> String {
     match text.strip_prefix('\0') {
         Some(name) => format!("@{name}"),
         None => text.trim_end_matches('\0').to_owned(),
+    }
+}
+
+fn add_unix(messages: &Bodies, found: &mut Handshakes) {
+    let mut named = Vec::new();
+    for (message, (_, socket)) in messages.iter().filter_map(|message| Some((message, unix_socket(message)?)))
+    {
+        found.unix_waiting += socket.waiting.len();
+        named.extend((i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some()).then_some(socket));
+    }
+    // Senders without names can't be confused.
+    if named.len() > 1 {
+        found.unix_unread = named.iter().filter(|socket| socket.peer.is_none() && socket.unread > 0).count();
     }
 }
 
