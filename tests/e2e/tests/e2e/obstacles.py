@@ -165,7 +165,8 @@ def signals():
 
 
 def no_files(limit=0):
-    child(lambda: os.closerange(3, 99) or resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit)) or signal.pause())
+    # The limit also bounds the descriptors that a user has on their way in sockets, and the tasks of other tests have the same root.
+    child(lambda: os.setuid(4711) or os.closerange(3, 99) or resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit)) or signal.pause())
 
 
 def few_files():
