@@ -31,7 +31,8 @@ pub(super) fn note(socket: BorrowedFd<'_>, subject: Subject, init: i32, into: &m
 pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in had.facts(Row::Sockets).filter(|fact| fact.name == FILE && fact.value.starts_with('/')) {
         let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else { continue };
-        if bound == fact.value {
+        // CRIU restores a socket that was linked into place without any name. The comparison then undoes the move.
+        if bound == fact.value || bound == ProcDir::DELETED {
             continue;
         }
         let both = format!("{bound}\0{}\0", fact.value);
