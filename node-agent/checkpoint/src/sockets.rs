@@ -9,7 +9,7 @@
 
 use std::fs;
 use std::io;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::errno::Errno;
@@ -87,9 +87,14 @@ pub fn wake_local_senders(freezer: &Freezer) -> Result<(), SocketError> {
 }
 
 fn waits_for_local_peer(socket: &TcpStream) -> io::Result<bool> {
-    let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
-    Ok((peer == own || peer.is_loopback() || own.is_loopback())
+    Ok(is_within_task(socket.local_addr()?, socket.peer_addr()?)
         && sys::unacknowledged_bytes(socket.as_fd())? > 0)
+}
+
+/// Whether both ends of a connection are in the same task.
+pub(crate) fn is_within_task(own: SocketAddr, peer: SocketAddr) -> bool {
+    let (own, peer) = (own.ip().to_canonical(), peer.ip().to_canonical());
+    peer == own || peer.is_loopback() || own.is_loopback()
 }
 
 fn ask_for_acknowledgement(socket: &impl AsFd) -> io::Result<()> {

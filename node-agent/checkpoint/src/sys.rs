@@ -135,13 +135,9 @@ pub(crate) fn deferred_seconds(socket: BorrowedFd<'_>) -> io::Result<u32> {
 }
 
 fn tcp_option(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<libc::c_int> {
-    let mut value: libc::c_int = 0;
-    let mut len = socklen_of_int();
-    // SAFETY: `value` and `len` outlive the call, and `len` is the size of `value`; the kernel writes no more than that.
-    let done = unsafe {
-        libc::getsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, option, (&raw mut value).cast(), &raw mut len)
-    };
-    if done == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
+    let mut value = [0; size_of::<libc::c_int>()];
+    socket::get(socket, (libc::IPPROTO_TCP, option), &mut value)?;
+    Ok(libc::c_int::from_ne_bytes(value))
 }
 
 /// Whether the kernel speaks another protocol on top of a TCP socket, such as TLS (`TCP_ULP` of linux/tcp.h). The answer is
@@ -150,18 +146,7 @@ pub(crate) fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
     const TCP_ULP: libc::c_int = 31;
     // The value of `TCP_ULP_NAME_MAX` in net/tcp.h.
     let mut name = [0_u8; 16];
-    let mut len = libc::socklen_t::try_from(name.len()).unwrap_or(0);
-    // SAFETY: `name` and `len` outlive the call, and `len` is the size of `name`; the kernel writes no more than that.
-    let done = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            TCP_ULP,
-            name.as_mut_ptr().cast(),
-            &raw mut len,
-        )
-    };
-    done == 0 && len > 0 && name[0] != 0
+    socket::get(socket, (libc::IPPROTO_TCP, TCP_ULP), &mut name).is_ok() && name[0] != 0
 }
 
 /// How many bytes a socket was given to send that its peer hasn't acknowledged yet (tcp(7), `SIOCOUTQ`).
@@ -175,20 +160,5 @@ pub(crate) fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<libc::c
 /// Takes a TCP socket out of repair mode. The kernel then sends a window probe to the peer.
 pub(crate) fn leave_repair(socket: BorrowedFd<'_>) -> io::Result<()> {
     let off: libc::c_int = 0;
-    // SAFETY: `off` outlives the call, and the length given is its size.
-    let done = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_REPAIR,
-            (&raw const off).cast(),
-            socklen_of_int(),
-        )
-    };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-#[expect(clippy::cast_possible_truncation, reason = "the size of an int is 4")]
-fn socklen_of_int() -> libc::socklen_t {
-    size_of::<libc::c_int>() as libc::socklen_t
+    socket::set(socket, (libc::IPPROTO_TCP, libc::TCP_REPAIR), &off.to_ne_bytes())
 }

@@ -1,4 +1,4 @@
-//! Who did it. Each request is served by an [`Api`] that knows its user, so no write can forget to name them.
+//! Records the user of each change. Each request is served by an [`Api`] that knows its user, so no write can forget to name them.
 
 use super::Api;
 use crate::auth::User;

@@ -18,7 +18,7 @@ const FILTER_FLAGS: u32 = 3;
 
 /// `SECCOMP_FILTER_FLAG_TSYNC`: the filter is installed in all threads of the process.
 const ALL_THREADS: u32 = 1;
-/// `SECCOMP_FILTER_FLAG_LOG`.
+/// `SECCOMP_FILTER_FLAG_LOG`: the kernel logs the calls that the filter doesn't allow.
 const LOG: u32 = 2;
 
 pub(super) fn admit(

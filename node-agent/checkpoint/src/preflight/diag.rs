@@ -12,6 +12,7 @@ use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
 use serde::{Deserialize, Serialize};
 
 use crate::netlink::{self, HEADER};
+use crate::sockets::is_within_task;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const REQUEST_DUMP: u16 = 0x301;
@@ -183,7 +184,7 @@ fn cut_short(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
         .iter()
         .filter(|message| number(message, INODE) == 0)
         .map(|message| ends(message, [LOCAL, REMOTE]))
-        .filter(|[(own, _), (peer, _)]| own == peer || own.is_loopback() || peer.is_loopback())
+        .filter(|&[own, peer]| is_within_task(own.into(), peer.into()))
         .collect();
     let receiving = if closed.is_empty() { Vec::new() } else { tcp_sockets(pid, RECEIVING)? };
     let peers = receiving.iter().filter(|message| closed.contains(&ends(message, [REMOTE, LOCAL])));

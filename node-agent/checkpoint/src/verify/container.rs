@@ -38,12 +38,12 @@ pub(super) enum Side {
     Target,
 }
 
-/// A process or thread.
+/// A process of the container.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Process {
-    /// Its number in the container.
+    /// The process's number in the container.
     pub(super) id: u32,
-    /// Its number on this machine.
+    /// The process's number on this machine.
     pub(super) pid: i32,
 }
 

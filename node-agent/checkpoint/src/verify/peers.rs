@@ -1,4 +1,4 @@
-//! Who is at the other end of a Unix socket (`SO_PEERCRED`, unix(7)).
+//! Carries the process, user and group that a Unix socket names as its peer (`SO_PEERCRED`, unix(7)).
 //!
 //! The kernel remembers who has called `connect`, `listen` or `socketpair`. CRIU makes these calls while all processes are
 //! still root. A server that asks would take each of its clients for root.

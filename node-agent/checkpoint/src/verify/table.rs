@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Who brings something to the target.
+/// The program that brings the state of a row to the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Carrier {
     Criu,

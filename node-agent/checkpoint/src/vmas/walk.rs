@@ -34,7 +34,7 @@ pub(crate) struct Mapping {
     pub(crate) end: u64,
     pub(crate) flags: u64,
     pub(crate) offset_pages: u64,
-    /// The same number for all mappings of one path: the address of its `dentry`. Zero for anonymous memory.
+    /// The address of the mapped file's `dentry`, which all mappings of one path share. Zero for anonymous memory.
     pub(crate) path: u64,
 }
 

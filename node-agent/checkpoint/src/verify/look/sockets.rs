@@ -10,6 +10,7 @@ use rustix::io::ioctl_fionread;
 use rustix::net::{getpeername, getsockname};
 
 use super::objects::{Object, Surroundings, UNREAD_BYTES, events};
+use crate::sockets::is_within_task;
 use crate::sys::{socket, unacknowledged_bytes};
 use crate::verify::container::Side;
 use crate::verify::options::{self, Socket};
@@ -94,9 +95,7 @@ fn note_tcp(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut Snapsh
     let mut info = [0; INFO_BYTES];
     socket::get(socket.fd, (libc::IPPROTO_TCP, libc::TCP_INFO), &mut info)?;
     let (own, peer) = addresses(socket);
-    let is_local = own.zip(peer).is_some_and(|(own, peer)| {
-        own.ip() == peer.ip() || [own, peer].iter().any(|end| end.ip().to_canonical().is_loopback())
-    });
+    let is_local = own.zip(peer).is_some_and(|(own, peer)| is_within_task(own, peer));
     match info[0] {
         _ if socket.listens => {
             note_addresses((own, None), subject, into);
