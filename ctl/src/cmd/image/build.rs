@@ -29,8 +29,7 @@ cluster. FROM takes an image from the cluster if it is there; buildah pulls the 
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
     /// The directory with the files that the build may copy
-    #[arg(value_name = "DIRECTORY")]
-    context: PathBuf,
+    directory: PathBuf,
     /// Name of the image; the directory's name if it is left out
     #[arg(short, long, value_name = "REFERENCE")]
     tag: Option<String>,
@@ -78,7 +77,8 @@ struct Base {
 
 /// Runs `image build`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let context = args.context.canonicalize().with_context(|| format!("open {}", args.context.display()))?;
+    let context =
+        args.directory.canonicalize().with_context(|| format!("open {}", args.directory.display()))?;
     let directory = context.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let wanted = Build {
         context,
