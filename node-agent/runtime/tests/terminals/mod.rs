@@ -62,7 +62,8 @@ fn a_nested_shell_keeps_its_job_control() {
 
 #[test]
 fn a_job_that_has_ended_stays_in_the_foreground() {
-    let script = "briefly { foreground *STDIN }; END { print 'group ', tcgetpgrp(0), qq(.\n) while sleep 1 }";
+    // A move ends a sleep early, and Perl's then returns zero.
+    let script = "briefly { foreground *STDIN }; END { sleep 1 while print 'group ', tcgetpgrp(0), qq(.\n) }";
     Task::start(perl(script)).moved().moved().says("group 2.");
 }
 
