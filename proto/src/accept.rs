@@ -21,7 +21,8 @@ use tokio_stream::wrappers::ReceiverStream;
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a caller's handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many callers from one address may be in their handshake. The next one is turned away.
+/// How many callers from one address may be in their handshake. The next one takes the place of their oldest: a
+/// node shares its address with its tasks, which must not lock it out.
 pub const HANDSHAKES_PER_ADDRESS: usize = 256;
 /// How many callers may be in their handshake. The next one takes the place of the oldest, so that silent callers lock nobody out.
 const HANDSHAKES_MAX: usize = 8192;
@@ -89,17 +90,18 @@ impl Credentials {
 struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
 
 impl Handshakes {
-    /// Runs a handshake if there is room for it. Dropping a handshake closes its connection.
+    /// Runs a handshake, and makes room for it if necessary. Dropping a handshake closes its connection.
     fn begin(&mut self, from: IpAddr, handshake: impl Future<Output = ()> + Send + 'static) {
         self.0.retain(|(_, task)| !task.is_finished());
-        if self.0.iter().filter(|(address, _)| *address == from).count() >= HANDSHAKES_PER_ADDRESS {
-            tracing::debug!(%from, "turn a caller away: its address has too many unfinished handshakes");
-            return;
-        }
-        if self.0.len() >= HANDSHAKES_MAX
-            && let Some((_, oldest)) = self.0.pop_front()
-        {
-            oldest.abort();
+        let same = |(address, _): &(IpAddr, _)| *address == from;
+        let oldest = if self.0.iter().filter(|caller| same(caller)).count() >= HANDSHAKES_PER_ADDRESS {
+            self.0.iter().position(same)
+        } else {
+            (self.0.len() >= HANDSHAKES_MAX).then_some(0)
+        };
+        if let Some((address, task)) = oldest.and_then(|at| self.0.remove(at)) {
+            tracing::debug!(%address, "turn a caller away: too many handshakes are unfinished");
+            task.abort();
         }
         self.0.push_back((from, tokio::spawn(handshake).abort_handle()));
     }

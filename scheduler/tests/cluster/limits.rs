@@ -6,7 +6,7 @@ use dray_proto::accept::HANDSHAKES_PER_ADDRESS;
 use dray_proto::v1 as wire;
 use futures::FutureExt;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpSocket;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
 use wire::agent_message::Message::Report;
@@ -35,12 +35,11 @@ async fn silent_connections_are_closed_and_keep_no_node_out() {
     let address = lab.addresses[&lab.leader().await];
     let mut silent = Vec::new();
     for _ in 0..=HANDSHAKES_PER_ADDRESS {
-        let socket = TcpSocket::new_v4().unwrap();
-        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-        silent.push(socket.connect(address).await.unwrap());
+        silent.push(TcpStream::connect(address).await.unwrap());
     }
-    timeout(PATIENCE, silent.pop().unwrap().read_u8()).await.unwrap().unwrap_err();
-    assert!(silent[0].read_u8().now_or_never().is_none(), "the one too many is closed before the first");
+    timeout(PATIENCE, silent.remove(0).read_u8()).await.unwrap().unwrap_err();
+    let newest = silent.last_mut().unwrap();
+    assert!(newest.read_u8().now_or_never().is_none(), "the oldest makes room for the newest");
     FakeAgent::attach(&lab, "node-1").await;
     for mut connection in silent {
         timeout(PATIENCE, connection.read_u8()).await.unwrap().unwrap_err();
