@@ -49,6 +49,8 @@ pub fn take_down(dir: &Path, leave: Leave, say: &mut dyn FnMut(String)) -> Resul
 
     say("processes".to_owned());
     failures.extend(stop_recorded(&made, leave).err());
+    let mount_pins = made.pins.iter().filter(|pin| pin.starts_with(dir));
+    failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
     failures.extend(kill_members(&made).err());
     failures.extend(cgroup::remove(&made.cgroups).err());
     say("namespaces and mounts".to_owned());

@@ -97,12 +97,33 @@ pub(crate) fn inside<T: Send>(
     on_thread(move || {
         setns(&network, CloneFlags::CLONE_NEWNET).with_context(|| format!("join {member}'s network"))?;
         if let Some(mounts) = mounts {
-            // The kernel refuses this to a thread that shares its root and working directory with others.
-            unshare(CloneFlags::CLONE_FS).context("leave the process's directories")?;
-            setns(&mounts, CloneFlags::CLONE_NEWNS).with_context(|| format!("join {member}'s mounts"))?;
+            join_mounts(&mounts).with_context(|| format!("join {member}'s mounts"))?;
         }
         work()
     })
+}
+
+/// Thaws the volumes below `dir` in the mount namespace with this pin. An agent that was killed may have left one frozen. The
+/// kernel would keep that volume's loop device for ever.
+pub(crate) fn thaw_volumes(pin: &Path, dir: &Path) -> Result<()> {
+    if !is_mount_point(pin)? {
+        return Ok(());
+    }
+    on_thread(|| {
+        join_mounts(&File::open(pin)?)?;
+        for point in mount_points()?.iter().filter(|point| point.starts_with(dir) && point.ends_with("files"))
+        {
+            let _no_volume = container_volume::thaw(point);
+        }
+        Ok(())
+    })
+    .with_context(|| format!("thaw the volumes of {}", pin.display()))
+}
+
+fn join_mounts(namespace: &File) -> nix::Result<()> {
+    // The kernel refuses this to a thread that shares its root and working directory with others.
+    unshare(CloneFlags::CLONE_FS)?;
+    setns(namespace, CloneFlags::CLONE_NEWNS)
 }
 
 /// Moves the calling thread into a new mount namespace with a `/run` of its own. The namespace's mounts are slaves: what a
@@ -171,7 +192,7 @@ fn is_mount_point(path: &Path) -> Result<bool> {
 }
 
 fn mount_points() -> Result<Vec<PathBuf>> {
-    let table = fs::read_to_string("/proc/self/mountinfo").context("read /proc/self/mountinfo")?;
+    let table = fs::read_to_string("/proc/thread-self/mountinfo").context("read the table of mounts")?;
     Ok(table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape).collect())
 }
 
