@@ -35,7 +35,7 @@ use crate::loopback::Closed;
 use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::sockets::{self, SocketError};
 use crate::terminals;
-use crate::verify::Noting;
+use crate::verify::{Noting, Seizing};
 use crate::vfork;
 use crate::watches;
 use crate::withhold::{self, Carried};
@@ -285,6 +285,7 @@ struct Run<'a> {
     phases: Phases,
     carried: Carried,
     locks: Option<Looking>,
+    seizing: Option<Seizing>,
     snapshot: Option<Noting>,
     loopback: Option<Closed>,
     withholding: Option<Arc<AtomicBool>>,
@@ -302,6 +303,7 @@ impl<'a> Run<'a> {
             phases,
             carried,
             locks: None,
+            seizing: None,
             snapshot: None,
             loopback: None,
             withholding: None,
@@ -331,6 +333,7 @@ impl<'a> Run<'a> {
         self.phases.start = self.lap();
         vfork::freeze(&self.spec.freezer)?;
         self.carried = (self.hooks.frozen)()?;
+        self.seizing = Some(Seizing::begin(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
             self.spec.shares.is_none().then(|| Closed::new(self.spec.init, "dump")).transpose()?;
         self.locks = Some(Looking::begin(self.spec.freezer.clone()));
@@ -341,8 +344,8 @@ impl<'a> Run<'a> {
     /// CRIU has seized all tasks, and has changed nothing of them yet.
     fn begin_snapshot(&mut self) -> Answer {
         let began = Instant::now();
-        let noting = Noting::begin(self.spec.init, &self.spec.freezer, self.spec.stdio);
-        self.snapshot = Some(noting.map_err(|error| refusal(&error))?);
+        let noting = self.seizing.take().map(|seizing| seizing.end(self.spec));
+        self.snapshot = noting.transpose().map_err(|error| refusal(&error))?;
         self.phases.snapshot += began.elapsed();
         Ok(())
     }

@@ -129,7 +129,7 @@ impl<'a> Message<'a> {
     }
 
     /// A number of 64 bits. A missing field is zero, as it is for CRIU.
-    pub(super) fn long(&self, field: u32) -> Result<u64, Malformed> {
+    pub(crate) fn long(&self, field: u32) -> Result<u64, Malformed> {
         self.only(field)?.map_or(Some(0), Value::number).ok_or(Malformed::Field(field))
     }
 

@@ -119,6 +119,7 @@ impl<'a> Run<'a> {
                 let gave_back = self.lap();
                 self.phases.restore += gave_back;
                 let answer = (self.hook)(notification);
+                self.expected.iter_mut().for_each(|expected| expected.look_early(self.spec.verify));
                 self.phases.held = self.lap();
                 answer
             }
@@ -170,7 +171,7 @@ impl<'a> Run<'a> {
 
     fn verify(&mut self) -> Answer {
         let expected =
-            self.expected.as_ref().ok_or_else(|| Refused::because("CRIU has left out post-restore"))?;
+            self.expected.as_mut().ok_or_else(|| Refused::because("CRIU has left out post-restore"))?;
         expected
             .verify(self.spec, &self.checkpoint.tightened)
             .map_err(|error| refusal(self.finding.insert(error)))

@@ -1,6 +1,6 @@
 //! A container that stands still, and how this machine's numbers for its processes and users become its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io;
 use std::num::NonZero;
@@ -47,7 +47,7 @@ pub(super) struct Process {
     pub(super) pid: i32,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Container {
     pub(super) side: Side,
     pub(super) init: i32,
@@ -70,6 +70,11 @@ impl Container {
             users: IdMap::parse(&dir.read("uid_map")?),
             groups: IdMap::parse(&dir.read("gid_map")?),
         })
+    }
+
+    /// Whether the cgroup still has just these processes.
+    pub(super) fn is_current(&self, freezer: &Freezer) -> bool {
+        freezer.pids().is_ok_and(|pids| BTreeSet::from_iter(pids).iter().eq(self.ids_by_pid.keys()))
     }
 
     /// The container's number for a process of this machine. Zero if the process isn't in the container, or has ended.
@@ -100,7 +105,7 @@ pub(super) fn pidfd(pid: i32) -> io::Result<OwnedFd> {
 }
 
 /// The ranges of a user namespace: the first id inside, the first id outside, and how many (user_namespaces(7)).
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct IdMap(pub(super) Vec<[u32; 3]>);
 
 impl IdMap {
@@ -259,4 +264,17 @@ pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send
     thread::scope(|scope| {
         thread::Builder::new().spawn_scoped(scope, work)?.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
+}
+
+/// Work that a thread does while CRIU does its own.
+pub(super) struct Meanwhile<T>(io::Result<thread::JoinHandle<io::Result<T>>>);
+
+impl<T: Send + 'static> Meanwhile<T> {
+    pub(super) fn begin(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
+        Self(thread::Builder::new().name("snapshot".to_owned()).spawn(work))
+    }
+
+    pub(super) fn end(self) -> io::Result<T> {
+        self.0?.join().unwrap_or_else(|panic| resume_unwind(panic))
+    }
 }

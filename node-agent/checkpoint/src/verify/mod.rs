@@ -26,18 +26,18 @@ mod timers;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::panic::resume_unwind;
 use std::path::Path;
-use std::thread::{self, JoinHandle};
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::dump::DumpSpec;
 use crate::freezer::Freezer;
 use crate::guard::Tightened;
 use crate::manifest::StdioPipes;
 use crate::restore::RestoreSpec;
-use container::{Container, Side};
+use container::{Container, Meanwhile, Side};
+use look::Look;
 pub(crate) use snapshot::FILE as SNAPSHOT_FILE;
 use snapshot::{Difference, Snapshot};
 pub use table::{Row, markdown};
@@ -78,27 +78,46 @@ pub enum VerifyError {
     Changed(String),
 }
 
-/// The source's look at a container.
-pub(crate) struct Noting(JoinHandle<Result<Vec<u8>, VerifyError>>);
+/// The source's look at a container that is frozen, and that CRIU is seizing.
+pub(crate) struct Seizing(Meanwhile<(Container, Look)>);
 
-impl Noting {
-    /// Notes what CRIU's dump will disturb. A thread notes the rest while CRIU dumps.
-    ///
-    /// CRIU must have stopped all threads. Before that, a frozen thread may still complete the call in which it waits.
-    pub(crate) fn begin(init: i32, freezer: &Freezer, stdio: StdioPipes) -> Result<Self, VerifyError> {
-        let container = Container::find(init, freezer, Side::Source).map_err(VerifyError::Look)?;
-        let first = look::first(&container).map_err(VerifyError::Look)?;
-        let rest = move || {
-            let snapshot = look::rest(&container, first, stdio).map_err(VerifyError::Look)?;
-            snapshot.encode().map_err(VerifyError::Snapshot)
-        };
-        thread::Builder::new().name("snapshot".to_owned()).spawn(rest).map(Self).map_err(VerifyError::Look)
+/// The source's look at a container that CRIU is dumping.
+pub(crate) struct Noting(Meanwhile<Noted>);
+
+struct Noted {
+    snapshot: Vec<u8>,
+    linked_sockets: BTreeSet<u64>,
+}
+
+impl Seizing {
+    /// Looks at the mappings. A frozen thread may still complete the call in which it waits, but no such call changes them.
+    pub(crate) fn begin(init: i32, freezer: Freezer) -> Self {
+        Self(Meanwhile::begin(move || {
+            let container = Container::find(init, &freezer, Side::Source)?;
+            Look::mappings(&container).map(|look| (container, look))
+        }))
     }
 
+    /// Notes what CRIU's dump will disturb. CRIU must have stopped all threads.
+    pub(crate) fn end(self, spec: &DumpSpec) -> Result<Noting, VerifyError> {
+        // A process that was ending isn't frozen, and may have gone meanwhile.
+        let early = self.0.end().ok().filter(|(container, _)| container.is_current(&spec.freezer));
+        let again = || Self::begin(spec.init, spec.freezer.clone()).0.end();
+        let (container, mut look) = early.map_or_else(again, Ok).map_err(VerifyError::Look)?;
+        let (numbers, stdio) = (look.threads(&container).map_err(VerifyError::Look)?, spec.stdio);
+        Ok(Noting(Meanwhile::begin(move || {
+            let has = look.descriptors(&numbers)?.rest(&container, stdio)?;
+            Ok(Noted { snapshot: has.encode()?, linked_sockets: socket_files::linked(&has, &container)? })
+        })))
+    }
+}
+
+impl Noting {
     /// Writes the snapshot beside the images.
     pub(crate) fn end(self, images: &Path) -> Result<(), VerifyError> {
-        let encoded = self.0.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-        std::fs::write(images.join(snapshot::FILE), encoded).map_err(VerifyError::Snapshot)
+        let noted = self.0.end().map_err(VerifyError::Look)?;
+        socket_files::undelete(images, &noted.linked_sockets).map_err(VerifyError::Snapshot)?;
+        std::fs::write(images.join(snapshot::FILE), noted.snapshot).map_err(VerifyError::Snapshot)
     }
 }
 
@@ -107,40 +126,52 @@ pub(crate) struct Expected {
     /// Empty if an earlier version of Dray has dumped the container.
     had: Snapshot,
     container: Container,
+    early: Option<Meanwhile<Look>>,
 }
 
 /// A snapshot that a thread reads while CRIU restores.
-pub(crate) struct Reading(io::Result<JoinHandle<io::Result<Snapshot>>>);
+pub(crate) struct Reading(Meanwhile<Snapshot>);
 
 impl Reading {
     pub(crate) fn begin(images: &Path) -> Self {
         let file = images.join(snapshot::FILE);
-        let read = move || Snapshot::read(&file).map(carry::within_own_limits);
-        Self(thread::Builder::new().name("snapshot".to_owned()).spawn(read))
+        Self(Meanwhile::begin(move || Snapshot::read(&file).map(carry::within_own_limits)))
     }
 
     /// Call this at `post-restore`. It also carries what only the processes themselves can do.
     pub(crate) fn end(self, init: i32, freezer: &Freezer, verify: Verify) -> Result<Expected, VerifyError> {
-        let had = self.0.and_then(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)));
-        let had = had.map_err(VerifyError::Snapshot)?;
+        let had = self.0.end().map_err(VerifyError::Snapshot)?;
         let container = Container::find(init, freezer, Side::Target).map_err(VerifyError::Look)?;
         if verify != Verify::WithoutCarrying {
             socket_files::rename_again(&had, &container).map_err(VerifyError::Carry)?;
             carry::personalities(&had, &container).map_err(VerifyError::Carry)?;
             peers::listen_again(&had, &container).map_err(VerifyError::Carry)?;
         }
-        Ok(Expected { had, container })
+        Ok(Expected { had, container, early: None })
     }
 }
 
 impl Expected {
+    /// Begins to look at the mappings and descriptors, which are final at the end of `post-restore`.
+    pub(crate) fn look_early(&mut self, verify: Verify) {
+        if self.is_compared(verify) {
+            let (container, numbers) = (self.container.clone(), look::numbers(&self.had, &self.container));
+            self.early = Some(Meanwhile::begin(move || Look::mappings(&container)?.descriptors(&numbers)));
+        }
+    }
+
+    fn is_compared(&self, verify: Verify) -> bool {
+        verify != Verify::Security && !self.had.is_empty()
+    }
+
     /// Checks the sandbox, carries, and compares. CRIU must be done with the container, which must be frozen.
     pub(crate) fn verify(
-        &self,
+        &mut self,
         spec: &RestoreSpec,
         tightened: &BTreeSet<Tightened>,
     ) -> Result<(), VerifyError> {
-        let (Self { had, container }, RestoreSpec { verify, cgroups, images, .. }) = (self, spec);
+        let early = self.early.take();
+        let (Self { had, container, .. }, RestoreSpec { verify, cgroups, images, .. }) = (&*self, spec);
         if let Some(grant) = &spec.grant
             && let Some(excess) =
                 confined::excess(container, grant, &spec.mounts).map_err(VerifyError::Look)?
@@ -152,12 +183,21 @@ impl Expected {
             peers::answer_as_before(had, container, cgroups).map_err(VerifyError::Carry)?;
             failures = carry::give_back(had, container, images).map_err(VerifyError::Carry)?;
         }
-        if *verify == Verify::Security || had.is_empty() {
+        if !self.is_compared(*verify) {
             return Ok(());
         }
-        let has = look::all(container).map_err(VerifyError::Look)?;
         let is_unwanted =
             |difference: &Difference<'_>| !tightened.iter().any(|one| difference.is_due_to(one));
+        let completed = early.map(|early| {
+            let mut look = early.end()?;
+            look.threads(container)?;
+            look.rest(container, StdioPipes::default())
+        });
+        if matches!(completed, Some(Ok(has)) if !had.lacking_in(&has).any(|one| is_unwanted(&one))) {
+            return Ok(());
+        }
+        // The early look may have seen CRIU's own mappings, or something that was carried only afterwards.
+        let has = look::all(container).map_err(VerifyError::Look)?;
         let differences: Vec<_> = had.lacking_in(&has).filter(is_unwanted).collect();
         if differences.is_empty() {
             Ok(())

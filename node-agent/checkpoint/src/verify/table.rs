@@ -47,7 +47,7 @@ compared! {
     Locks "locks" Both "POSIX locks, open file description locks, `flock`, leases"
     Events "events" Criu "What epoll, inotify and signalfd watch for; the count of an eventfd"
     UnreadEvents "inotify events" Dray "Unread events become one `IN_Q_OVERFLOW`, which tells the program to look again"
-    Sockets "sockets" Both "Kind, addresses, the file of a Unix socket (also if it was renamed; a hard link to it, as supervisord makes, is not carried), the other end, the backlog of a listener"
+    Sockets "sockets" Both "Kind, addresses, the file of a Unix socket (also if it was renamed or linked), the other end, the backlog of a listener"
     Queues "queues" Both "How much waits in pipes, Unix sockets and TCP connections with others; whether the input has ended; urgent data, which is never carried. The unread error of a TCP connection becomes `ECONNRESET`"
     SocketOptions "socket options" Both "About a hundred options of sockets, IP, IPv6, TCP, UDP and netlink, with congestion control"
     Multicast "multicast groups" Dray "The groups of each socket, with their lists of sources"

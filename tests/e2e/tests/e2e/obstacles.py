@@ -2,7 +2,7 @@
 
 Each function takes hold of something, and then yields. If it goes on after that, it checks what it holds once in each round.
 """
-import ctypes, fcntl, itertools, mmap, os, resource, signal, socket, sqlite3, sys, threading, time
+import ctypes, fcntl, itertools, mmap, os, resource, select, signal, socket, sqlite3, sys, threading, time
 
 libc = ctypes.CDLL(None)
 libc.mmap.restype = ctypes.c_void_p
@@ -188,6 +188,31 @@ def in_volume():
     rows = kept[-1]
     while True:
         rows.executescript("pragma synchronous=off; insert into rows values(1)")
+        yield
+
+
+def named_sender():
+    receiver, sender = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(2))
+    receiver.bind("/tmp/receiver"), sender.bind("/tmp/sender"), sender.sendto(b"x", "/tmp/receiver")
+    while True:
+        assert receiver.recvfrom(1, socket.MSG_PEEK) == (b"x", "/tmp/sender")
+        yield
+
+
+def urgent_byte():
+    sender, receiver = connection()
+    sender.send(b"!", socket.MSG_OOB), select.select([], [], [receiver])
+    while True:
+        assert receiver.recv(1, socket.MSG_OOB | socket.MSG_PEEK) == b"!"
+        yield
+
+
+def unused_fifo():
+    """A FIFO that has never had a writer is not at its end."""
+    os.mkfifo("/tmp/fifo")
+    reader = os.open("/tmp/fifo", os.O_NONBLOCK)
+    while True:
+        assert not any(select.select([reader], [], [], 0))
         yield
 
 

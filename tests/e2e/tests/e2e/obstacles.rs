@@ -81,6 +81,22 @@ fn obstacles_are_named_before_the_freeze() -> Result<()> {
     })
 }
 
+#[test]
+fn what_criu_would_lose_keeps_a_task_where_it_is() -> Result<()> {
+    with("kept", TWO, |cluster| {
+        cluster.import("python")?;
+        for (case, says) in
+            [("named_sender", "datagram"), ("urgent_byte", "urgent"), ("unused_fifo", "the input was open")]
+        {
+            let task = &start(cluster, &case.replace('_', "-"), &[case])?;
+            let ended = cluster.migration_over(&cluster.migrate(task, &nodes(cluster, task)?.1)?)?;
+            ensure!(ended.failure.contains(says), "{case}: {ended:?}");
+            goes_on(cluster, task)?;
+        }
+        Ok(())
+    })
+}
+
 fn dry_run_names(cluster: &Cluster, name: &str, cases: &[(&str, &str)]) -> Result<()> {
     let task = start(cluster, name, &cases.iter().map(|(case, _)| *case).collect::<Vec<_>>())?;
     let output = cluster.ctl_output(&["migrate", &task, "--dry-run"], b"")?;

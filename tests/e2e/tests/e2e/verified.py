@@ -83,6 +83,8 @@ errors = select.poll()
 errors.register(broken), errors.register(disarmed)
 renamed = socket(AF_UNIX)
 renamed.bind("/tmp/draft"), renamed.listen(), os.rename("/tmp/draft", "/tmp/renamed"), os.symlink("/tmp/renamed", "/dev/log")
+linked = socket(AF_UNIX)
+linked.bind("/tmp/draft2"), os.link("/tmp/draft2", "/tmp/linked"), os.remove("/tmp/draft2"), linked.listen()
 routes = socket(AF_NETLINK, SOCK_DGRAM)
 udp = socket(AF_INET, SOCK_DGRAM)
 udp.bind(("", 5000))
@@ -106,6 +108,8 @@ while True:
     os.read(ticker, 8)
     with socket(AF_UNIX) as fresh:
         fresh.connect("/dev/log"), renamed.accept()
+    with socket(AF_UNIX) as fresh:
+        fresh.connect("/tmp/linked"), linked.accept()
     with unix("connect", "stranger") as fresh:
         served.send(b"?")
         peers = peer(served), served.recv(99), peer(fresh)

@@ -147,26 +147,6 @@ fn connections_that_no_process_has_are_waited_for_or_named() -> Result<()> {
     })
 }
 
-const LINKED_SERVER: &str = "
-import os, socket, time
-listener = socket.socket(1)
-listener.bind('/tmp/draft'), os.link('/tmp/draft', '/tmp/linked'), os.remove('/tmp/draft'), listener.listen()
-while True: print('has: a link'), time.sleep(0.1)";
-
-#[test]
-fn a_socket_that_was_linked_into_place_is_not_lost_in_silence() -> Result<()> {
-    with("linked", Size { schedulers: 1, nodes: 2 }, |cluster| {
-        cluster.import("python")?;
-        cluster.apply(&manifest::python("subject", LINKED_SERVER))?;
-        let home = cluster.running(TASK)?.node;
-        let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
-        next_report(cluster)?;
-        let undone = cluster.migration_over(&cluster.migrate(TASK, &away)?)?;
-        ensure!(undone.failure.contains("its file was /tmp/linked"), "{undone:?}");
-        next_report(cluster).map(drop)
-    })
-}
-
 /// Begins a move, and damages its images when the target has come to `point`. Without any damage, the target carries nothing of
 /// what CRIU loses. Returns the migration's name.
 fn damaged_move(cluster: &Cluster, target: &str, point: Point, damage: Vec<Damage>) -> Result<String> {

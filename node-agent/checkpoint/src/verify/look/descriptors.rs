@@ -29,7 +29,6 @@ pub(super) fn note(
     fds: &[i32],
     into: &mut Snapshot,
 ) -> io::Result<Vec<Object>> {
-    into.note(Row::Descriptors, Subject::Process(process.id), "the number of descriptors", fds.len());
     let (links, infos) = (dir.below("fd")?, dir.below("fdinfo")?);
     let mut objects = Vec::new();
     for &fd in fds {

@@ -1,4 +1,11 @@
 //! Asks the kernel what a container has. Nothing here changes the container, or touches its memory.
+//!
+//! A look has four parts, so that each can be taken when CRIU leaves those things alone. CRIU waits only for those in capitals.
+//!
+//! ```text
+//! source: mappings, while CRIU seizes ─► THREADS ─► descriptors and the rest, while CRIU dumps
+//! target: mappings and descriptors, while CRIU gives the threads their credentials and registers ─► THREADS and THE REST
+//! ```
 
 mod descriptors;
 mod mappings;
@@ -9,10 +16,11 @@ pub(super) mod sockets;
 pub(super) mod threads;
 
 use std::collections::BTreeMap;
-use std::io;
+use std::panic::resume_unwind;
+use std::{io, thread};
 
 use super::container::{Container, ProcDir, Process, look_at_each};
-use super::snapshot::{Snapshot, Subject};
+use super::snapshot::{OBJECT, Snapshot, Subject};
 use super::{Row, options};
 use crate::manifest::StdioPipes;
 use objects::{Object, Surroundings};
@@ -20,49 +28,88 @@ use objects::{Object, Surroundings};
 /// How many objects one thread looks at in a row. Fewer aren't worth another thread.
 const OBJECTS_AT_A_TIME: usize = 16;
 
-/// The first half of a look.
-pub(super) struct First {
+/// The numbers of each process's descriptors.
+pub(super) type Numbers = Vec<(Process, Vec<i32>)>;
+
+/// What has been seen so far.
+#[derive(Default)]
+pub(super) struct Look {
     snapshot: Snapshot,
-    /// The numbers of each process's descriptors.
-    descriptors: Vec<(Process, Vec<i32>)>,
+    objects: Vec<Object>,
 }
 
-/// Looks at everything.
+/// Looks at everything at once.
 pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
-    rest(container, first(container)?, StdioPipes::default())
+    let mut look = Look::mappings(container)?;
+    let numbers = look.threads(container)?;
+    look.descriptors(&numbers)?.rest(container, StdioPipes::default())
 }
 
-/// Looks at what CRIU disturbs while it dumps: it adds mappings and descriptors, blocks signals, and sets socket options.
-pub(super) fn first(container: &Container) -> io::Result<First> {
-    let mut snapshot = Snapshot::default();
-    snapshot.note(Row::Processes, Subject::Container, "the number of processes", container.processes.len());
-    let files = mappings::Files::default();
-    let descriptors = look_at_each(&container.processes, &mut snapshot, |&process, into| {
-        let dir = ProcDir::of(process.pid)?;
-        threads::note(container, process, &dir, into)?;
-        mappings::note(process, &dir, &files, into)?;
-        let fds = dir.below("fd")?.numbers()?;
-        options::note_disturbed(process, &fds, into)?;
-        Ok((process, fds))
-    })?;
-    Ok(First { snapshot, descriptors })
+/// The descriptors that a snapshot knows. While CRIU restores, the processes also have some of CRIU's.
+pub(super) fn numbers(had: &Snapshot, container: &Container) -> Numbers {
+    let mut by_id = BTreeMap::<u32, Vec<i32>>::new();
+    for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == OBJECT) {
+        if let Subject::Descriptor(id, fd) = fact.subject {
+            by_id.entry(id).or_default().push(fd);
+        }
+    }
+    container
+        .processes
+        .iter()
+        .map(|process| (*process, by_id.remove(&process.id).unwrap_or_default()))
+        .collect()
 }
 
-/// Looks at all that [`first`] has left.
-pub(super) fn rest(container: &Container, first: First, stdio: StdioPipes) -> io::Result<Snapshot> {
-    let First { mut snapshot, descriptors } = first;
-    let opened = look_at_each(&descriptors, &mut snapshot, |(process, fds), into| {
-        let dir = ProcDir::of(process.pid)?;
-        process::note(container, *process, &dir, into)?;
-        descriptors::note(*process, &dir, fds, into)
-    })?;
-    let objects = distinct(opened.into_iter().flatten(), &mut snapshot);
-    let surroundings = Surroundings::find(container, &objects, stdio)?;
-    look_at_each(&objects.chunks(OBJECTS_AT_A_TIME).collect::<Vec<_>>(), &mut snapshot, |some, into| {
-        some.iter().try_for_each(|object| objects::note(object, &surroundings, into))
-    })?;
-    namespaces::note(container, &mut snapshot)?;
-    Ok(snapshot)
+impl Look {
+    pub(super) fn mappings(container: &Container) -> io::Result<Self> {
+        let (mut look, files) = (Self::default(), mappings::Files::default());
+        look_at_each(&container.processes, &mut look.snapshot, |&process, into| {
+            mappings::note(process, &ProcDir::of(process.pid)?, &files, into)
+        })?;
+        Ok(look)
+    }
+
+    /// Looks at the threads, and at what else CRIU disturbs while it works: it adds descriptors, and sets socket options.
+    pub(super) fn threads(&mut self, container: &Container) -> io::Result<Numbers> {
+        let processes = &container.processes;
+        self.snapshot.note(Row::Processes, Subject::Container, "the number of processes", processes.len());
+        look_at_each(processes, &mut self.snapshot, |&process, into| {
+            let dir = ProcDir::of(process.pid)?;
+            threads::note(container, process, &dir, into)?;
+            let fds = dir.below("fd")?.numbers()?;
+            into.note(Row::Descriptors, Subject::Process(process.id), "the number of descriptors", fds.len());
+            options::note_disturbed(process, &fds, into)?;
+            Ok((process, fds))
+        })
+    }
+
+    pub(super) fn descriptors(mut self, numbers: &Numbers) -> io::Result<Self> {
+        let opened = look_at_each(numbers, &mut self.snapshot, |(process, fds), into| {
+            descriptors::note(*process, &ProcDir::of(process.pid)?, fds, into)
+        })?;
+        self.objects = distinct(opened.into_iter().flatten(), &mut self.snapshot);
+        Ok(self)
+    }
+
+    /// Looks at the processes as wholes, at what their descriptors lead to, and at the namespaces.
+    pub(super) fn rest(self, container: &Container, stdio: StdioPipes) -> io::Result<Snapshot> {
+        let Self { mut snapshot, objects } = self;
+        thread::scope(|scope| {
+            let namespaces =
+                thread::Builder::new().spawn_scoped(scope, || namespaces::enter_and_look(container))?;
+            look_at_each(&container.processes, &mut snapshot, |&process, into| {
+                process::note(container, process, &ProcDir::of(process.pid)?, into)
+            })?;
+            let surroundings = Surroundings::find(container, &objects, stdio)?;
+            look_at_each(
+                &objects.chunks(OBJECTS_AT_A_TIME).collect::<Vec<_>>(),
+                &mut snapshot,
+                |some, into| some.iter().try_for_each(|object| objects::note(object, &surroundings, into)),
+            )?;
+            snapshot.merge(namespaces.join().unwrap_or_else(|panic| resume_unwind(panic))?);
+            Ok(snapshot)
+        })
+    }
 }
 
 /// Keeps the first descriptor of each object, and notes of the others which one that is. Inode numbers change in a move.

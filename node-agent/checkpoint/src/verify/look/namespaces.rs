@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
 
 use crate::verify::confined::mounts;
-use crate::verify::container::{Container, ProcDir, on_own_thread};
+use crate::verify::container::{Container, ProcDir};
 use crate::verify::snapshot::{Snapshot, Subject, words};
 use crate::verify::{Row, ipc};
 
@@ -19,23 +19,19 @@ const FILES_MAX: usize = 1000;
 
 pub(in crate::verify) const LINK: &str = "a link to ";
 
-pub(super) fn note(container: &Container, into: &mut Snapshot) -> io::Result<()> {
-    note_mounts(&ProcDir::of(container.init)?.read("mountinfo")?, into);
+/// The calling thread stays in some of the container's namespaces, so it must end afterwards.
+pub(super) fn enter_and_look(container: &Container) -> io::Result<Snapshot> {
+    let mut seen = Snapshot::default();
+    note_mounts(&ProcDir::of(container.init)?.read("mountinfo")?, &mut seen);
     for path in UNSENT {
         // A container may lack the directory.
-        directory(container.init, path).map_or(Ok(()), |dir| note_files(path, &dir, into))?;
+        directory(container.init, path).map_or(Ok(()), |dir| note_files(path, &dir, &mut seen))?;
     }
-    on_own_thread(|| {
-        ipc::enter(container.init)?;
-        let host = nix::unistd::gethostname()?;
-        into.note(
-            Row::Namespaces,
-            Subject::Container,
-            "the host name",
-            host.as_encoded_bytes().escape_ascii(),
-        );
-        ipc::note(into)
-    })
+    ipc::enter(container.init)?;
+    let host = nix::unistd::gethostname()?;
+    seen.note(Row::Namespaces, Subject::Container, "the host name", host.as_encoded_bytes().escape_ascii());
+    ipc::note(&mut seen)?;
+    Ok(seen)
 }
 
 fn note_mounts(mountinfo: &str, into: &mut Snapshot) {

@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::{FileType, Stat, fcntl_get_seals, major, minor};
+use rustix::fs::{FileType, Stat, fcntl_get_seals, fstat, major, minor};
 use rustix::io::ioctl_fionread;
 use rustix::termios::{tcgetattr, tcgetwinsize};
 
@@ -106,8 +106,10 @@ impl<'a> Surroundings<'a> {
 }
 
 pub(super) fn note(object: &Object, around: &Surroundings<'_>, into: &mut Snapshot) -> io::Result<()> {
-    let (subject, stat, container) = (object.holder.subject(), &object.stat, around.container);
+    let (subject, container) = (object.holder.subject(), around.container);
     let fd = container.fetch(subject)?;
+    // The object may have got its owner back since it was found.
+    let stat = fstat(&fd)?;
     if object.identity().is_some() {
         let owner =
             [container.users.inside(stat.st_uid), container.groups.inside(stat.st_gid), stat.st_mode & 0o777];
