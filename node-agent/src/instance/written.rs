@@ -37,12 +37,25 @@ pub(crate) fn written_bytes(machine: &Machine, member: &Member) -> u64 {
     let pids = machine.cgroups.instance(&runtime_id(member)).pids().unwrap_or_default();
     let is_of_root =
         |file: &PathBuf| rustix::fs::statfs(file).is_ok_and(|fs| fs.f_type == libc::OVERLAYFS_SUPER_MAGIC);
-    let deleted = pids.into_iter().flat_map(deleted_files).filter(is_of_root);
+    let deleted = pids.into_iter().filter_map(living_thread).flat_map(deleted_files).filter(is_of_root);
     deleted
         .filter_map(|file| rustix::fs::stat(file).ok())
         .filter(|file| file.st_nlink == 0)
         .for_each(|file| sum.add(&file));
     sum.bytes
+}
+
+/// `/proc` shows no files of a process whose first thread has ended, but it shows them of the other threads.
+fn living_thread(pid: i32) -> Option<i32> {
+    fs::read_dir(format!("/proc/{pid}/task"))
+        .ok()?
+        .flatten()
+        .take(2)
+        .last()?
+        .file_name()
+        .to_str()?
+        .parse()
+        .ok()
 }
 
 /// The links in `/proc` to the deleted files that a process has open or mapped.
