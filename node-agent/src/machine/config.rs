@@ -128,6 +128,9 @@ pub(crate) struct Limits {
     pub(crate) image: Option<MemoryBytes>,
     /// What one container may write outside of its volumes.
     pub(crate) container_files: Option<MemoryBytes>,
+    /// Whether a volume takes its whole size of the disk when it is mounted.
+    #[serde(default)]
+    pub(crate) thick_volumes: bool,
 }
 
 /// How tasks move away from this node, and to it.

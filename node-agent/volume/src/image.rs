@@ -14,7 +14,7 @@ use thiserror::Error;
 use crate::blocks::BLOCK_BYTES;
 use crate::failure::{Failure, failed};
 use crate::loop_device::LoopDevice;
-use crate::mount::{MountError, mount_detached};
+use crate::mount::{MountError, Provisioning, mount_detached};
 use crate::sys;
 
 /// The smallest volume, in which a journal still leaves room for files.
@@ -167,8 +167,8 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
 }
 
 fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<(), GrowError> {
-    // If the volume is mounted, this is one more mount of the same file system.
-    let volume = mount_detached(device, image)?;
+    // If the volume is mounted, this is one more mount of the same file system, which keeps its options.
+    let volume = mount_detached(device, image, Provisioning::Thin)?;
     let root = openat(&volume, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let root = File::from(root.map_err(failed("open the root directory of", image))?);
     match sys::resize_ext4(&root, size_bytes / BLOCK_BYTES) {
@@ -193,7 +193,7 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
         return done;
     }
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
-    Ok(remove_lost_and_found(&mount_detached(&device, image)?, image)?)
+    Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
 }
 
 fn run(program: &'static str, arguments: &[&str], image: &Path, most: i32) -> Result<(), GrowError> {
@@ -255,7 +255,7 @@ fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), Failure> 
 /// Lets every user of a container write.
 fn open_to_everybody(image: &Path) -> Result<(), CreateError> {
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
-    let root = mount_detached(&device, image)?;
+    let root = mount_detached(&device, image, Provisioning::Thin)?;
     remove_lost_and_found(&root, image)?;
     chmodat(&root, ".", Mode::from_raw_mode(0o777), AtFlags::empty())
         .map_err(failed("set the root directory's mode of", image))?;

@@ -51,7 +51,9 @@ pub use image::{
 };
 pub use listener::ListenError;
 pub use loop_device::AttachError;
-pub use mount::{Frozen, MountError, Usage, freeze, mount, sync, thaw, unmount, usage};
+pub use mount::{
+    Frozen, MountError, Provisioning, Usage, freeze, mount, mount_as, sync, thaw, unmount, usage,
+};
 pub use second_copy::{CopyError, SecondCopy, Taken};
 pub use source::{SendError, Source, send_at_rest};
 pub use stream::StreamError;

@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, fstatvfs, makedev, statx, syncfs};
+use rustix::fs::{
+    AtFlags, FallocateFlags, StatxAttributes, StatxFlags, fallocate, fstatvfs, makedev, statx, syncfs,
+};
 use rustix::io::Errno;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
@@ -71,6 +73,29 @@ pub enum MountError {
     Failed(#[from] Failure),
 }
 
+/// When an image takes its room on the node's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Provisioning {
+    /// The image takes a block when it is written, and gives it back when its file is deleted. Writes fail while the disk is full.
+    Thin,
+    /// The image takes all of its size when it is mounted, so a full disk does the volume no harm.
+    Thick,
+}
+
+impl Provisioning {
+    /// Takes the room for the first `size_bytes` of a thick image. The image's length and contents stay as they are.
+    ///
+    /// # Errors
+    /// When the disk is too full, or its file system lacks fallocate(2).
+    pub fn allocate(self, image: &Path, size_bytes: u64) -> Result<(), Failure> {
+        if self == Self::Thin {
+            return Ok(());
+        }
+        let file = File::options().write(true).open(image).map_err(failed("open", image))?;
+        fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes).map_err(failed("allocate all of", image))
+    }
+}
+
 /// How full a volume is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
@@ -90,6 +115,14 @@ pub struct Usage {
 /// # Errors
 /// When the kernel can't do it, the image is damaged, or the directory is missing or has another file system mounted.
 pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
+    mount_as(Provisioning::Thin, image, dir)
+}
+
+/// Like [`mount`], with a choice of how the image takes its room.
+///
+/// # Errors
+/// As for [`mount`], and when the disk has no room for a thick image.
+pub fn mount_as(provisioning: Provisioning, image: &Path, dir: &Path) -> Result<(), MountError> {
     let device = LoopDevice::ensure(image)?;
     let directory = File::open(dir).map_err(failed("open", dir))?;
     match mounted_device(&directory).map_err(failed("look at", dir))? {
@@ -97,7 +130,8 @@ pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
         Some(_) => return Err(MountError::Occupied { dir: dir.to_owned() }),
         None => {}
     }
-    let volume = mount_detached(&device, image)?;
+    provisioning.allocate(image, image.metadata().map_err(failed("look at", image))?.len())?;
+    let volume = mount_detached(&device, image, provisioning)?;
     move_mount(
         &volume,
         "",
@@ -115,13 +149,16 @@ pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
 /// # Errors
 /// When a process still uses the volume.
 pub fn unmount(dir: &Path) -> Result<(), MountError> {
-    match thaw(dir) {
-        Ok(()) => {}
-        Err(MountError::NotMounted { .. }) => return Ok(()),
-        Err(MountError::Failed(failure)) if failure.cause.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    }
     for _ in 0..BUSY_ATTEMPTS {
+        // Each time: the volume may have been busy because somebody was freezing it.
+        match thaw(dir) {
+            Ok(()) => {}
+            Err(MountError::NotMounted { .. }) => return Ok(()),
+            Err(MountError::Failed(failure)) if failure.cause.kind() == io::ErrorKind::NotFound => {
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        }
         match rustix::mount::unmount(dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => return Ok(()),
             Err(Errno::BUSY) => thread::sleep(BUSY_PAUSE),
@@ -219,8 +256,13 @@ fn mounted_device(directory: &File) -> io::Result<Option<u64>> {
 ///
 /// `discard` makes holes in the image of what is deleted. An image that came from another node may ask in its superblock
 /// for a panic when an error is found; `errors` overrules that. `noinit_itable`: a sparse image needs no zeroes written.
-pub(crate) fn mount_detached(device: &LoopDevice, image: &Path) -> Result<OwnedFd, MountError> {
-    let options = [("errors", Some("remount-ro")), ("discard", None), ("noinit_itable", None)];
+pub(crate) fn mount_detached(
+    device: &LoopDevice,
+    image: &Path,
+    provisioning: Provisioning,
+) -> Result<OwnedFd, MountError> {
+    let discard = if provisioning == Provisioning::Thin { "discard" } else { "nodiscard" };
+    let options = [("errors", Some("remount-ro")), (discard, None), ("noinit_itable", None)];
     match detached("ext4", Some(&device.path), &options) {
         Err(Errno::NODEV) => Err(MountError::NoExt4),
         Err(Errno::INVAL | Errno::UCLEAN | Errno::BADMSG) => {

@@ -8,6 +8,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// The configuration of a node whose volumes survive a full disk.
+pub const THICK_VOLUMES: &str = "[limits]\nthick_volumes = true\n";
+
 /// Mounts one, in memory, at each of these directories.
 pub(crate) fn mount_all(dirs: impl Iterator<Item = PathBuf>, mib: u64) -> Result<()> {
     for dir in dirs {

@@ -17,6 +17,7 @@ pub use plan::{Fault, Moment, Step};
 pub use tally::{Failure, Tally};
 
 use crate::cluster::{Cluster, Size, with_disks};
+use crate::disks::THICK_VOLUMES;
 use crate::view::Migration;
 use crate::wait;
 use anyhow::{Context, Result, ensure};
@@ -74,6 +75,7 @@ impl Soak {
     ) -> Result<u64> {
         let (mut seed, mut began) = (first, false);
         let ran = with_disks(self.name, SIZE, DISK_MIB, |cluster| {
+            cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
             let mut programs = Programs::start(cluster)?;
             began = true;
             while seed < end {

@@ -63,8 +63,8 @@ pub(crate) fn hand_over(machine: &Machine, assignment: &Assignment) -> Result<()
         for volume in volumes {
             let (from, home) = (dir(machine, &id).join(&volume.name), home(machine, &volume.dir));
             if from.is_dir() {
-                private_dir(&home.0)?;
-                let to = home.0.join("directory");
+                private_dir(&home.dir)?;
+                let to = home.dir.join("directory");
                 std::fs::rename(&from, &to)
                     .with_context(|| format!("move {} to {}", from.display(), to.display()))?;
             }

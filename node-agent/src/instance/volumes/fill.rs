@@ -28,7 +28,7 @@ pub(crate) fn fill_volumes(
 
 fn fill(home: &Home, container: &str, wanted: &VolumeMount, image: Files<'_>) -> Result<()> {
     // This file says that a copy was interrupted. It must be gone before the container writes anything of its own.
-    let unfinished = home.0.join(format!("filling-{container}"));
+    let unfinished = home.dir.join(format!("filling-{container}"));
     if wanted.from_image && (unfinished.exists() || fs::read_dir(home.files())?.next().is_none()) {
         replace_file_durably(&unfinished, &[])?;
         image.copy_directory(wanted.mount_path.as_ref(), &home.files())?;

@@ -17,7 +17,7 @@ use crate::machine::{Machine, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_runtime::{Mount, bind_own, remove_tree};
 use container_volume as volume;
-use container_volume::{Failure, GrowError};
+use container_volume::{Failure, GrowError, Provisioning};
 use dray_model::VolumeDir;
 use dray_model::assignment::{TaskAssignment, VolumeAssignment};
 use dray_model::ids::InstanceId;
@@ -29,32 +29,40 @@ use std::path::{Path, PathBuf};
 
 /// Where a volume is on this node's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Home(PathBuf);
+pub(crate) struct Home {
+    dir: PathBuf,
+    provisioning: Provisioning,
+}
 
 impl Home {
+    fn at(machine: &Machine, dir: PathBuf) -> Self {
+        let is_thick = machine.config.limits.thick_volumes;
+        Self { dir, provisioning: if is_thick { Provisioning::Thick } else { Provisioning::Thin } }
+    }
+
     /// The volume's file system. It is there only if it is complete.
     pub(crate) fn image(&self) -> PathBuf {
-        self.0.join("image")
+        self.dir.join("image")
     }
 
     /// The file system of a volume that is still arriving.
     pub(crate) fn arriving(&self) -> PathBuf {
-        self.0.join("arriving")
+        self.dir.join("arriving")
     }
 
     /// Where the file system is mounted.
     pub(crate) fn files(&self) -> PathBuf {
-        self.0.join("files")
+        self.dir.join("files")
     }
 
     /// The files of a volume that an earlier version has made, if they aren't in an image yet.
     pub(crate) fn directory(&self) -> Option<PathBuf> {
-        Some(self.0.join("directory")).filter(|directory| directory.is_dir())
+        Some(self.dir.join("directory")).filter(|directory| directory.is_dir())
     }
 
     /// An empty file, which exists from when the file system begins to be enlarged until that is done.
     fn growing(&self) -> PathBuf {
-        self.0.join("growing")
+        self.dir.join("growing")
     }
 
     /// Whether the file system is mounted: then its task is here.
@@ -66,19 +74,19 @@ impl Home {
     pub(crate) fn mount(&self) -> Result<()> {
         std::fs::create_dir_all(self.files())
             .with_context(|| format!("create {}", self.files().display()))?;
-        Ok(volume::mount(&self.image(), &self.files())?)
+        Ok(volume::mount_as(self.provisioning, &self.image(), &self.files())?)
     }
 
     /// Makes room for contents that arrive. What an earlier attempt has left is removed.
     pub(crate) fn clear(&self) -> Result<()> {
         self.remove()?;
-        private_dir(&self.0)?;
+        private_dir(&self.dir)?;
         Ok(std::fs::create_dir_all(self.files())?)
     }
 
     /// Removes all that there is. Only what the log doesn't know, or gives up, may be removed.
     pub(crate) fn remove(&self) -> Result<()> {
-        remove_tree(&self.0).with_context(|| format!("remove {}", self.0.display()))
+        remove_tree(&self.dir).with_context(|| format!("remove {}", self.dir.display()))
     }
 
     /// Whether a complete volume is there.
@@ -88,7 +96,7 @@ impl Home {
 
     /// Makes an empty file system and mounts it, unless there is one already.
     pub(crate) fn make(&self, size_bytes: u64) -> Result<()> {
-        private_dir(&self.0)?;
+        private_dir(&self.dir)?;
         if !self.image().exists() {
             volume::create(&self.image(), size_bytes)?;
         }
@@ -99,13 +107,13 @@ impl Home {
 /// The directory of a second copy, which is made if need be.
 pub(crate) fn copy_dir(machine: &Machine, dir: &VolumeDir) -> Result<PathBuf> {
     let home = home(machine, dir);
-    private_dir(&home.0)?;
-    Ok(home.0)
+    private_dir(&home.dir)?;
+    Ok(home.dir)
 }
 
 /// Where a volume is on this node's disk.
 pub(crate) fn home(machine: &Machine, dir: &VolumeDir) -> Home {
-    Home(machine.config.data_dir.join("volumes").join(dir.as_str()))
+    Home::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
 }
 
 /// Where the volumes of an instance are noted. That an instance is noted here means that it may use them.
@@ -117,7 +125,7 @@ fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, Home>> {
     let volume = |(name, link): (String, PathBuf)| {
         let home = std::fs::read_link(&link).with_context(|| format!("read {}", link.display()))?;
-        Ok((name, Home(home)))
+        Ok((name, Home::at(machine, home)))
     };
     entries(&links_dir(machine, id))?.into_iter().map(volume).collect()
 }
@@ -139,7 +147,7 @@ fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Res
     let link = || {
         remove_tree(&dir)?;
         std::fs::create_dir_all(&dir)?;
-        volumes.iter().try_for_each(|volume| symlink(home(machine, &volume.dir).0, dir.join(&volume.name)))
+        volumes.iter().try_for_each(|volume| symlink(home(machine, &volume.dir).dir, dir.join(&volume.name)))
     };
     link().with_context(|| format!("note the volumes of {id} in {}", dir.display()))
 }
@@ -191,7 +199,7 @@ pub(crate) fn open_volumes(
 fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
     if home.image().exists() && !home.is_mounted() {
         // It may have been a second copy until now, and a state that has arrived may still have to be written into it.
-        drop(volume::SecondCopy::open(&home.0, volume.size_bytes)?);
+        drop(volume::SecondCopy::open(&home.dir, volume.size_bytes)?);
     }
     if let Some(directory) = home.directory() {
         early::take_over(home, &directory, volume.size_bytes)?;
@@ -246,6 +254,7 @@ fn grow(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
     if !growing.exists() && std::fs::metadata(&image).map_err(failed)?.len() >= size_bytes {
         return Ok(());
     }
+    home.provisioning.allocate(&image, size_bytes)?;
     std::fs::write(&growing, "").map_err(failed)?;
     volume::grow(&image, size_bytes)?;
     std::fs::remove_file(&growing).map_err(failed)
@@ -255,7 +264,7 @@ fn grow(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
 fn grow_unmounted(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
     volume::unmount(&home.files())?;
     let grown = volume::grow_unmounted(&home.image(), size_bytes);
-    volume::mount(&home.image(), &home.files())?;
+    volume::mount_as(home.provisioning, &home.image(), &home.files())?;
     grown
 }
 

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with_disks};
+use dray_e2e::disks::{Full, THICK_VOLUMES};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::time::Duration;
@@ -40,6 +41,28 @@ fn a_node_keeps_room_for_itself() -> Result<()> {
             ensure!(said.contains("the target allows 1 MiB"), "{said}");
             Ok(())
         })
+    })
+}
+
+#[test]
+fn a_thick_volume_takes_writes_while_its_disk_is_full() -> Result<()> {
+    with_disks("thick", Size { schedulers: 1, nodes: 2 }, 128, |cluster| {
+        cluster.import("busybox")?;
+        cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
+        let volume = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
+        cluster.apply(&shell("db", 1, "exec sleep 9999").replace("resources:", volume))?;
+        let write =
+            "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file && sync -f /data";
+        for _node in 0..2 {
+            let disk = cluster.data_dir(&cluster.running("db-0")?.node)?;
+            // The second time shows that the blocks of a deleted file weren't given back.
+            for _time in 0..2 {
+                let _full = Full::of(&disk)?;
+                cluster.ctl(&["exec", "db-0", "--", "sh", "-c", write])?;
+            }
+            cluster.ctl(&["migrate", "db-0", "--wait"])?;
+        }
+        Ok(())
     })
 }
 
