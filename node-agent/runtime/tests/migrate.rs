@@ -236,7 +236,7 @@ fn a_moved_container_may_call_what_it_might_before() {
     let before = a.log(&first)[..3].to_vec();
     assert_eq!(
         before,
-        ["Seccomp:\t2", "Seccomp_filters:\t2", "unshare: unshare(0x20000): Operation not permitted"]
+        ["Seccomp:\t2", "Seccomp_filters:\t3", "unshare: unshare(0x20000): Operation not permitted"]
     );
     let checkpoint = take(&container, &first);
     let second = b.script("count-0@2", ASKING);

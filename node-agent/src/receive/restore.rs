@@ -121,7 +121,7 @@ impl Ready {
         Ok(())
     }
 
-    /// Restores the task. When this returns, CRIU keeps it still, and nothing of it has run.
+    /// Restores the task. When this returns, it is frozen, and nothing of it has run.
     pub(crate) async fn restore(&mut self, mut received: Received, clock: &mut Clock) -> Result<()> {
         self.frozen().await?;
         self.find_companions(&received.note)?;
@@ -222,7 +222,7 @@ impl Ready {
         Ok(())
     }
 
-    /// An error if CRIU doesn't keep the task still any more. This is the last check before the migration can commit,
+    /// An error if the restored task isn't held any more. This is the last check before the migration can commit,
     /// so the shim is asked: its word may not have arrived here yet. Returns how many microseconds the verification took.
     pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
         for Companion { member, container, .. } in &self.companions {
@@ -230,7 +230,7 @@ impl Ready {
             let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
             ensure!(
                 state.held == Some(Hook::PostRestore),
-                "CRIU no longer keeps container {} still",
+                "the restore of container {} has ended",
                 member.name
             );
         }
@@ -241,7 +241,7 @@ impl Ready {
         }
         Err(reason(&mut self.events)
             .await
-            .unwrap_or_else(|| anyhow!("CRIU no longer keeps the restored container still")))
+            .unwrap_or_else(|| anyhow!("the restore has ended before the commit")))
     }
 
     /// Gives up, because the task doesn't come. The packets that were kept back go to the node that has it.

@@ -62,7 +62,7 @@ const TRUSTED: &[(&str, &str)] = &[
         "Reading them twice would make the freeze as long as the task is large",
     ),
     (
-        "Registers, the addresses of signal handlers and stacks, robust futexes, rseq, the rules of seccomp and socket filters",
+        "Registers, the addresses of signal handlers and stacks, robust futexes, the rules of seccomp and socket filters",
         "CRIU carries them. Only a tracer or the thread itself can read most of them",
     ),
     (
@@ -72,13 +72,18 @@ const TRUSTED: &[(&str, &str)] = &[
     ("The clocks, and when timers expire next", "CRIU carries them. They advance between the two looks"),
 ];
 
-/// What a program isn't offered, because nobody can read it back or restore it. The calls answer `ENOSYS`, as an older kernel does.
+/// What a program isn't offered, because a move can't carry it safely. The calls answer `ENOSYS`, as an older kernel does.
 const NOT_OFFERED: &[(&str, &str)] = &[
     ("Landlock", "`landlock_create_ruleset`, `landlock_add_rule`, `landlock_restrict_self`"),
     ("Sealed mappings and protection keys", "`mseal`, `pkey_alloc`, `pkey_free`, `pkey_mprotect`"),
     (
         "Other restrictions that a thread puts on itself",
         "`PR_SET_MDWE`, `PR_SET_SYSCALL_USER_DISPATCH`, `PR_SET_TSC`",
+    ),
+    ("dnotify, which inotify has replaced", "`F_NOTIFY`"),
+    (
+        "Restartable sequences, which would lead [out of the sandbox](security.md#privileges). glibc needs none; TCMalloc falls back to a cache for each thread",
+        "`rseq`",
     ),
 ];
 
@@ -130,7 +135,7 @@ const CHANGES: &[(&str, &str)] = &[
         "They are lost",
     ),
     (
-        "`SEM_UNDO`, `F_NOTIFY`, the credentials of unread messages, `MCL_FUTURE`, `PR_SET_SPECULATION_CTRL`, `PR_SET_PTRACER`, names of anonymous and of deleted mappings",
+        "`SEM_UNDO`, the credentials of unread messages, `MCL_FUTURE`, `PR_SET_SPECULATION_CTRL`, `PR_SET_PTRACER`, names of anonymous and of deleted mappings",
         "They are lost",
     ),
 ];

@@ -2,6 +2,10 @@
 //!
 //! A compiled filter knows two answers: one for what matches, one for the rest. The specification knows more, so there is
 //! one filter for the default action and one for every other; the kernel asks all and takes the strictest answer.
+//!
+//! One more filter answers rseq(2) with `ENOSYS`. With that call, a program has the kernel jump into its own code from anywhere:
+//! also from CRIU's code, which runs in the process while all filters are suspended. This filter is only for programs that start.
+//! A move doesn't add it, because glibc aborts if a new thread is refused what its first thread has got.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,6 +18,9 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use crate::sys::install_seccomp_filter;
+
+/// The name of the filter for rseq(2).
+const NO_RSEQ: &str = "no rseq";
 
 /// Rules that can't be compiled or installed.
 #[derive(Debug, Error)]
@@ -32,6 +39,7 @@ pub(crate) enum SeccompError {
 #[derive(Debug, Default)]
 pub(crate) struct SeccompFilters {
     programs: Vec<BpfProgram>,
+    no_rseq: Option<BpfProgram>,
 }
 
 impl SeccompFilters {
@@ -39,13 +47,16 @@ impl SeccompFilters {
     pub(crate) fn compile(spec: &LinuxSeccomp) -> Result<Self, SeccompError> {
         let arch =
             TargetArch::try_from(std::env::consts::ARCH).map_err(|_unknown| SeccompError::Architecture)?;
-        let text = filters(spec)?.to_string();
+        let mut all = filters(spec)?;
+        all[NO_RSEQ] =
+            filter(&json!("allow"), &json!({ "errno": libc::ENOSYS }), &[json!({ "syscall": "rseq" })]);
+        let text = all.to_string();
         let compiled = compile_from_json(text.as_bytes(), arch);
-        let compiled = compiled.map_err(|cause| SeccompError::Compile(Box::new(cause)))?;
-        Ok(Self { programs: compiled.into_values().collect() })
+        let mut compiled = compiled.map_err(|cause| SeccompError::Compile(Box::new(cause)))?;
+        Ok(Self { no_rseq: compiled.remove(NO_RSEQ), programs: compiled.into_values().collect() })
     }
 
-    /// Each filter as the bytes of its `struct sock_filter`s.
+    /// Each filter that a restored process must have, as the bytes of its `struct sock_filter`s.
     pub(crate) fn to_bytes(&self) -> Vec<Vec<u8>> {
         let bytes = |step: &seccompiler::sock_filter| {
             step.code.to_ne_bytes().into_iter().chain([step.jt, step.jf]).chain(step.k.to_ne_bytes())
@@ -57,6 +68,7 @@ impl SeccompFilters {
     pub(crate) fn install(&self) -> Result<(), SeccompError> {
         self.programs
             .iter()
+            .chain(&self.no_rseq)
             .try_for_each(|program| install_seccomp_filter(program).map_err(SeccompError::Install))
     }
 }

@@ -14,8 +14,8 @@
 //! fall back to older ones. `clone3` is among them on purpose. Its flags are behind a pointer that a filter can't follow;
 //! those of `clone`, to which C libraries fall back, are checked.
 //!
-//! So are the calls whose effect a move would lose without anybody seeing it: Landlock, `mseal`, protection keys, and
-//! [`UNREADABLE_SETTINGS`]. A program that asks for such a sandbox must know that it has none.
+//! So are the calls whose effect a move would lose without anybody seeing it: Landlock, `mseal`, protection keys, dnotify, and
+//! [`UNREADABLE_SETTINGS`]. A program that asks for such a sandbox must know that it has none. [`super::filter`] adds `rseq`.
 //!
 //! `ptrace` and `process_vm_*` are allowed: within a container's own user namespace they reach only the container's own
 //! processes.
@@ -32,7 +32,7 @@ const COMMON: &str = "
     faccessat faccessat2 fchmodat fchmodat2 fchownat linkat mkdirat mknodat name_to_handle_at newfstatat openat
     openat2 readlinkat renameat renameat2 statx symlinkat unlinkat utimensat
     chdir chroot fchdir getcwd fchmod fchown fstat fstatfs statfs truncate ftruncate umask
-    close close_range copy_file_range dup dup3 fadvise64 fallocate fcntl fdatasync flock fsync ioctl lseek memfd_create
+    close close_range copy_file_range dup dup3 fadvise64 fallocate fdatasync flock fsync ioctl lseek memfd_create
     pipe2 pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readahead readv sendfile splice sync sync_file_range
     syncfs tee vmsplice write writev getdents64
     fgetxattr flistxattr fremovexattr fsetxattr getxattr lgetxattr listxattr llistxattr lremovexattr lsetxattr
@@ -114,10 +114,12 @@ const UNREADABLE_SETTINGS: [u32; 3] = [26, 59, 65];
 pub fn default_seccomp() -> LinuxSeccomp {
     let names =
         |lists: [&str; 2]| lists.iter().flat_map(|list| list.split_whitespace()).map(str::to_owned).collect();
+    let no_dnotify = arg(1, LinuxSeccompOperator::ScmpCmpNe, libc::F_NOTIFY.unsigned_abs(), None);
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
         allow(vec!["prctl".into()], none_of(&UNREADABLE_SETTINGS)),
+        allow(vec!["fcntl".into()], vec![no_dnotify]),
     ];
     syscalls.extend(only_values("socket", &FAMILIES));
     syscalls.extend(only_values("socketpair", &FAMILIES));
@@ -133,19 +135,19 @@ pub fn default_seccomp() -> LinuxSeccomp {
 /// Allows a call with one of these values as its first argument, and forbids it with any other.
 fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
     let equals =
-        |value: &u32| allow(vec![call.into()], vec![arg(LinuxSeccompOperator::ScmpCmpEq, *value, None)]);
+        |value: &u32| allow(vec![call.into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, *value, None)]);
     let other = forbid(vec![call.into()], none_of(values));
     values.iter().map(equals).chain([other]).collect()
 }
 
 /// The condition that the first argument has none of these values.
 fn none_of(values: &[u32]) -> Vec<LinuxSeccompArg> {
-    values.iter().map(|value| arg(LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
+    values.iter().map(|value| arg(0, LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
 }
 
 /// Allows a call without any of these flags in its first argument, and forbids it with one.
 fn without_flags(call: &str, flags: &[u32]) -> Vec<LinuxSyscall> {
-    let masked = |mask, value| vec![arg(LinuxSeccompOperator::ScmpCmpMaskedEq, mask, Some(value))];
+    let masked = |mask, value| vec![arg(0, LinuxSeccompOperator::ScmpCmpMaskedEq, mask, Some(value))];
     let none = allow(vec![call.into()], masked(flags.iter().sum(), 0));
     let any = flags.iter().map(|flag| forbid(vec![call.into()], masked(*flag, *flag)));
     any.chain([none]).collect()
@@ -168,9 +170,9 @@ fn forbid(names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall 
     rule
 }
 
-/// A condition on the first argument.
-fn arg(op: LinuxSeccompOperator, value: u32, value_two: Option<u32>) -> LinuxSeccompArg {
-    let arg = LinuxSeccompArgBuilder::default().index(0_usize).op(op).value(value);
+/// A condition on the argument with this index.
+fn arg(index: usize, op: LinuxSeccompOperator, value: u32, value_two: Option<u32>) -> LinuxSeccompArg {
+    let arg = LinuxSeccompArgBuilder::default().index(index).op(op).value(value);
     let arg = if let Some(second) = value_two { arg.value_two(second) } else { arg };
     arg.build().unwrap_or_else(|error| unreachable!("every field is set: {error}"))
 }

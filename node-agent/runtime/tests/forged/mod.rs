@@ -199,7 +199,7 @@ fn a_container_of_an_earlier_version_moves_and_gets_the_restrictions_of_this_one
         let (restored, init) = resume(node, &from, &to, &take(&container, &from));
         let read = |file: &str| fs::read_to_string(format!("/proc/{init}/{file}")).expect(file);
         assert_eq!(node.log(&to)[5], "1", "the call is forbidden now");
-        assert!(read("status").contains("Seccomp_filters:\t3\n"), "ours are added once");
+        assert!(read("status").contains("Seccomp_filters:\t4\n"), "ours are added once");
         assert!(read("status").contains("CapBnd:\t00000000800405fb\n"), "{}", read("status"));
         assert!(read("uid_map").contains(" 70000 ") && read("mountinfo").contains(" /sys /proc/sys ro"));
         assert_eq!(read("root/proc/interrupts"), "");

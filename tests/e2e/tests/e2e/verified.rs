@@ -59,7 +59,7 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
         let had = next_report(cluster)?;
         ensure!(had.contains("((2, 54321, 54321), b'(1, 0, 0)', (2, 54321, 54321))"), "{had}");
         ensure!(
-            said(cluster, "not offered: ")? == ["[38, 38, 38, 38]"],
+            said(cluster, "not offered: ")? == ["[38, 38, 38, 38, 38]"],
             "Landlock and its like must answer ENOSYS"
         );
 
@@ -143,6 +143,21 @@ fn connections_that_no_process_has_are_waited_for_or_named() -> Result<()> {
         cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
         let refused = cluster.migration_over(&cluster.migrate(TASK, &server.node)?)?;
         ensure!(refused.failure.contains("1 Unix connections aren't accepted"), "{refused:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_program_cannot_take_over_the_calls_that_a_move_makes_in_it() -> Result<()> {
+    with("rseq", Size { schedulers: 1, nodes: 2 }, |cluster| {
+        cluster.import("python")?;
+        cluster.apply(&manifest::python("subject", include_str!("rseq.py")))?;
+        wait::until("the program's attempt", SOON, || Ok(said(cluster, "rseq: ")?.pop()))?;
+        cluster.ctl(&["migrate", TASK, "--wait"])?;
+        ensure!(
+            said(cluster, "rseq: ")? == ["38"] && cluster.running(TASK)?.restarts == 0,
+            "it has taken over"
+        );
         Ok(())
     })
 }
