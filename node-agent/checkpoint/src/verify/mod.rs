@@ -106,7 +106,7 @@ impl Seizing {
         let (container, mut look) = early.map_or_else(again, Ok).map_err(VerifyError::Look)?;
         let (numbers, stdio) = (look.threads(&container).map_err(VerifyError::Look)?, spec.stdio);
         Ok(Noting(Meanwhile::begin(move || {
-            let has = look.descriptors(&numbers)?.rest(&container, stdio)?;
+            let has = look.processes(&container, &numbers)?.rest(&container, stdio)?;
             Ok(Noted { snapshot: has.encode()?, linked_sockets: socket_files::linked(&has, &container)? })
         })))
     }
@@ -152,11 +152,12 @@ impl Reading {
 }
 
 impl Expected {
-    /// Begins to look at the mappings and descriptors, which are final at the end of `post-restore`.
+    /// Begins to look at what CRIU has finished by the end of `post-restore`.
     pub(crate) fn look_early(&mut self, verify: Verify) {
         if self.is_compared(verify) {
             let (container, numbers) = (self.container.clone(), look::numbers(&self.had, &self.container));
-            self.early = Some(Meanwhile::begin(move || Look::mappings(&container)?.descriptors(&numbers)));
+            self.early =
+                Some(Meanwhile::begin(move || Look::mappings(&container)?.processes(&container, &numbers)));
         }
     }
 

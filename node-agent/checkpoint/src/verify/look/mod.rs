@@ -3,8 +3,8 @@
 //! A look has four parts, so that each can be taken when CRIU leaves those things alone. CRIU waits only for those in capitals.
 //!
 //! ```text
-//! source: mappings, while CRIU seizes ─► THREADS ─► descriptors and the rest, while CRIU dumps
-//! target: mappings and descriptors, while CRIU gives the threads their credentials and registers ─► THREADS and THE REST
+//! source: mappings, while CRIU seizes ─► THREADS ─► processes and the rest, while CRIU dumps
+//! target: mappings and processes, while CRIU gives the threads their credentials and registers ─► THREADS and THE REST
 //! ```
 
 mod descriptors;
@@ -42,7 +42,7 @@ pub(super) struct Look {
 pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
     let mut look = Look::mappings(container)?;
     let numbers = look.threads(container)?;
-    look.descriptors(&numbers)?.rest(container, StdioPipes::default())
+    look.processes(container, &numbers)?.rest(container, StdioPipes::default())
 }
 
 /// The descriptors that a snapshot knows. While CRIU restores, the processes also have some of CRIU's.
@@ -83,23 +83,23 @@ impl Look {
         })
     }
 
-    pub(super) fn descriptors(mut self, numbers: &Numbers) -> io::Result<Self> {
+    /// Looks at each process as a whole, and at its descriptors.
+    pub(super) fn processes(mut self, container: &Container, numbers: &Numbers) -> io::Result<Self> {
         let opened = look_at_each(numbers, &mut self.snapshot, |(process, fds), into| {
-            descriptors::note(*process, &ProcDir::of(process.pid)?, fds, into)
+            let dir = ProcDir::of(process.pid)?;
+            process::note(container, *process, &dir, into)?;
+            descriptors::note(*process, &dir, fds, into)
         })?;
         self.objects = distinct(opened.into_iter().flatten(), &mut self.snapshot);
         Ok(self)
     }
 
-    /// Looks at the processes as wholes, at what their descriptors lead to, and at the namespaces.
+    /// Looks at what the descriptors lead to, and at the namespaces.
     pub(super) fn rest(self, container: &Container, stdio: StdioPipes) -> io::Result<Snapshot> {
         let Self { mut snapshot, objects } = self;
         thread::scope(|scope| {
             let namespaces =
                 thread::Builder::new().spawn_scoped(scope, || namespaces::enter_and_look(container))?;
-            look_at_each(&container.processes, &mut snapshot, |&process, into| {
-                process::note(container, process, &ProcDir::of(process.pid)?, into)
-            })?;
             let surroundings = Surroundings::find(container, &objects, stdio)?;
             look_at_each(
                 &objects.chunks(OBJECTS_AT_A_TIME).collect::<Vec<_>>(),
