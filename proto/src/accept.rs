@@ -140,12 +140,18 @@ mod tests {
     #[tokio::test]
     async fn silent_callers_are_bounded_and_lock_nobody_out() {
         let mut handshakes = Handshakes::default();
+        let (connection, closed) = tokio::sync::oneshot::channel::<()>();
+        handshakes.begin([127, 0, 0, 0].into(), async move {
+            let _open = connection;
+            std::future::pending().await
+        });
         let mut flood = |host: u8| {
             let from = IpAddr::from([127, 0, 0, host]);
             (0..=HANDSHAKES_PER_ADDRESS).for_each(|_| handshakes.begin(from, std::future::pending()));
             (handshakes.0.len(), handshakes.0.back().unwrap().0 == from)
         };
         assert_eq!(flood(0), (HANDSHAKES_PER_ADDRESS, true));
+        assert!(timeout(HANDSHAKE_TIMEOUT, closed).await.is_ok(), "the oldest makes room");
         for host in 1..32 {
             flood(host);
         }

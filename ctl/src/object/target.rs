@@ -42,10 +42,12 @@ impl Target {
     }
 
     /// Reads names of objects. Their kind may be left out if it is `kind`: `redis` means `workload redis`. One word alone is a
-    /// name, also if another kind is called so: `t` means `workload t`.
+    /// name, also if it is short for a kind: `t` means `workload t`. But `secret $UNSET` must not mean `workload secret`.
     pub(crate) fn parse_of(kind: Kind, words: &[String]) -> Result<Target, Usage> {
-        let is_kind =
-            |word: &String| word.parse::<Kind>().is_ok() && (words.len() > 1 || word == kind.word());
+        let is_kind = |word: &String| {
+            word.parse::<Kind>()
+                .is_ok_and(|said| words.len() > 1 || said.facts().names[..2].contains(&word.as_str()))
+        };
         let says_kind = words.first().is_some_and(|first| first.contains('/') || is_kind(first));
         if says_kind { Target::parse_named(words) } else { Ok(Target { kind, names: words.to_vec() }) }
     }
@@ -115,7 +117,6 @@ mod tests {
         for (line, kind, names) in [
             ("redis web", Kind::Workload, "redis,web"),
             ("t", Kind::Workload, "t"),
-            ("node", Kind::Workload, "node"),
             ("workload redis", Kind::Workload, "redis"),
             ("workload workload", Kind::Workload, "workload"),
             ("wl/redis workload/web", Kind::Workload, "redis,web"),
@@ -125,7 +126,9 @@ mod tests {
             let target = Target::parse_of(Kind::Workload, &words).unwrap();
             assert_eq!((target.kind, target.names.join(",").as_str()), (kind, names), "{line}");
         }
-        assert!(Target::parse_of(Kind::Workload, &["workload".to_owned()]).is_err(), "which one isn't said");
+        for word in ["workload", "secret", "nodes"] {
+            assert!(Target::parse_of(Kind::Workload, &[word.to_owned()]).is_err(), "which one isn't said");
+        }
     }
 
     #[test]

@@ -41,9 +41,12 @@ impl Rules {
         let limit = format!("its node allows {} MiB (`limits.container_files`)", self.container_bytes >> 20);
         let above = now.written_bytes.iter().filter(|(_, bytes)| **bytes > self.container_bytes);
         let mut offenders: Vec<_> = above.map(|(container, _)| reason(container, &limit)).collect();
-        if offenders.is_empty() {
-            offenders
-                .extend(self.filling(before, now).map(|one| reason(one, "the node's disk is nearly full")));
+        // One that was above the limit before couldn't be ended, and makes no room.
+        let is_stuck =
+            |one: &C| before.written_bytes.get(one).is_some_and(|bytes| *bytes > self.container_bytes);
+        if offenders.iter().all(|(one, _)| is_stuck(one)) {
+            let filling = self.filling(before, now).filter(|one| !is_stuck(one));
+            offenders.extend(filling.map(|one| reason(one, "the node's disk is nearly full")));
         }
         offenders
     }
@@ -54,7 +57,8 @@ impl Rules {
             |one: &C| now.written_bytes[one].saturating_sub(*before.written_bytes.get(one).unwrap_or(&0));
         let large = now.written_bytes.keys().filter(|one| now.written_bytes[one] > self.reserve_bytes);
         let lost = before.free_bytes.saturating_sub(now.free_bytes);
-        let are_cause = lost > 0 && large.clone().map(grown).sum::<u64>() > lost / 2;
+        let is_much = lost > (self.reserve_bytes / 8).min(before.free_bytes / 2);
+        let are_cause = is_much && large.clone().map(grown).sum::<u64>() > lost / 2;
         large.max_by_key(|one| grown(one)).filter(|_| are_cause && now.free_bytes < self.reserve_bytes / 2)
     }
 }
@@ -68,6 +72,10 @@ mod tests {
         let rules = Rules { container_bytes: 100, reserve_bytes: 10 };
         let look =
             |free_bytes, [a, b]: [u64; 2]| Look { free_bytes, written_bytes: [('a', a), ('b', b)].into() };
+        let ended =
+            |before, now| rules.offenders(&before, &now).iter().map(|(one, _)| *one).collect::<String>();
+        assert_eq!(ended(look(4, [90, 20]), look(3, [91, 20])), "", "it adds little to a disk that was full");
+        assert_eq!(ended(look(50, [101, 20]), look(4, [101, 66])), "ab", "the first can't be ended");
         for (case, now, expected) in [
             ("at the limit", look(40, [100, 20]), ""),
             ("above the limit", look(39, [101, 20]), "a"),
@@ -76,9 +84,7 @@ mod tests {
             ("half of the reserve is left", look(5, [90, 65]), ""),
             ("something else fills the disk", look(0, [91, 21]), ""),
         ] {
-            let ended: String =
-                rules.offenders(&look(50, [90, 20]), &now).iter().map(|(one, _)| *one).collect();
-            assert_eq!(ended, expected, "{case}");
+            assert_eq!(ended(look(50, [90, 20]), now), expected, "{case}");
         }
     }
 }

@@ -92,13 +92,11 @@ impl Fetch<'_> {
         let most = self.machine.bounds.image.max_bytes;
         ensure!(blob_bytes <= most, "the image has more than the limit of {most} bytes (`limits.image`)");
         let root = self.machine.images.root();
-        let disk =
-            rustix::fs::statvfs(root).with_context(|| format!("look at the disk of {}", root.display()))?;
+        let reserve = &self.machine.bounds.reserve;
+        let free = reserve.free_bytes().with_context(|| format!("look at the disk of {}", root.display()))?;
         // No document says how large a layer is when it is unpacked. It is hardly smaller than its blob.
-        let (needed, free) = (
-            blob_bytes.saturating_mul(1 + u64::from(self.unpack)),
-            (disk.f_bavail * disk.f_frsize).saturating_sub(self.machine.bounds.reserve.bytes),
-        );
+        let (needed, free) =
+            (blob_bytes.saturating_mul(1 + u64::from(self.unpack)), free.saturating_sub(reserve.bytes));
         ensure!(
             needed <= free,
             "the image needs at least {} MiB, and the disk of {} has {} MiB free beyond its reserve: {MAKE_ROOM}",

@@ -27,6 +27,12 @@ pub(crate) fn about(config: &Config, bounds: &Bounds, criu: &str, cgroup: &str) 
         pids: bounds.pids,
         disk_bytes: disk_bytes(&config.data_dir)?,
     };
+    if config.capacity.memory.is_some_and(|memory| memory.0 > bounds.memory_bytes) {
+        let mib = bounds.memory_bytes >> 20;
+        tracing::warn!(
+            "capacity.memory is more than the {mib} MiB that limits.memory_reserve leaves for all tasks"
+        );
+    }
     Ok(About {
         boot_id: read("/proc/sys/kernel/random/boot_id")?.trim().into(),
         labels: config.labels.clone(),

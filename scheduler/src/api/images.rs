@@ -167,13 +167,16 @@ fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image])
     let names =
         if asked.reference.is_empty() { &asked.names[..] } else { std::slice::from_ref(&asked.reference) };
     let is_allowed = |image: &&wire::Image| match names {
+        // An earlier clusterctl sends no names.
+        [] if state.level() < scheduler_core::Level::AUDIT => true,
         [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
         names => names.iter().any(|name| normalised(name) == image.reference),
     };
     match images.iter().find(|image| !is_allowed(image)) {
-        Some(other) => {
-            Err(format!("the name {:?}, which wasn't asked for; name the image with --name", other.reference))
-        }
+        Some(other) => Err(format!(
+            "the name {:?}, which wasn't asked for; name the image with --name, or upgrade clusterctl",
+            other.reference
+        )),
         None => Ok(()),
     }
 }
@@ -205,11 +208,17 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
     warnings
 }
 
-/// The ready node with the most free memory; of equals, the first. Hollow nodes have no kernel, and come last.
+/// The ready node with the most free memory; of equals, the first. A cordoned node may have a full disk, and comes after
+/// the others. Hollow nodes have no kernel, and come last.
 pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
     let roomiest = ready.min_by_key(|node| {
-        (node.about.capabilities.kernel.is_empty(), Reverse(state.free(node).memory_bytes), &node.name)
+        (
+            node.about.capabilities.kernel.is_empty(),
+            node.cordoned,
+            Reverse(state.free(node).memory_bytes),
+            &node.name,
+        )
     });
     roomiest.map(|node| (node.name.clone(), node.about.peer_address))
 }

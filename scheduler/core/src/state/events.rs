@@ -93,7 +93,8 @@ impl Events {
         let last = self.shares.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let (later, _earlier) = (same.next()?, same.next()?);
-        if object.by_users && self.last_of(&object.name) != Some(later) {
+        // The order of users' actions is kept. But a forwarded port has an event for each connection, which would push all others out.
+        if object.by_users && new.reason != "Forward" && self.last_of(&object.name) != Some(later) {
             return None;
         }
         (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
