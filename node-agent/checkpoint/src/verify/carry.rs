@@ -12,7 +12,7 @@ use std::path::Path;
 
 use rustix::fs::{
     AtFlags, Gid, Mode, OFlags, Uid, chownat, fchmod, fcntl_getfl, fcntl_setfl, fstat, fstatfs, inotify,
-    symlinkat,
+    readlinkat, symlinkat, unlinkat,
 };
 use rustix::io::ioctl_fionread;
 use rustix::net::{connect, connect_unspec, getsockname};
@@ -104,6 +104,8 @@ pub(super) fn give_back(had: &Snapshot, container: &Container, scratch: &Path) -
             options::give_back(reach.descriptor(fact.subject)?.as_fd(), fact)
         });
         each(Row::Multicast, &mut |fact| multicast::give_back(reach.descriptor(fact.subject)?.as_fd(), fact));
+        // CRIU has caused events of its own. Several descriptors may lead to one queue, so all are emptied first.
+        each(Row::UnreadEvents, &mut |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
         each(Row::UnreadEvents, &mut |fact| overflow(&container.fetch(fact.subject)?.into(), scratch));
         Ok(failures)
     })
@@ -177,10 +179,12 @@ fn link_in_dev(init: i32, fact: &Fact<'_>) -> io::Result<()> {
     let name = fact.name.strip_prefix("/dev/").filter(|name| !name.contains('/'));
     let Some((name, target)) = name.zip(fact.value.strip_prefix(LINK)) else { return Ok(()) };
     let dev = directory(init, "/dev")?;
-    match symlinkat(target, &dev, name) {
-        Err(rustix::io::Errno::EXIST) => return Ok(()),
-        made => made?,
+    match readlinkat(&dev, name, []) {
+        Ok(present) if present.as_bytes() == target.as_bytes() => return Ok(()),
+        Err(rustix::io::Errno::NOENT) => {}
+        _replaced => unlinkat(&dev, name, AtFlags::empty())?,
     }
+    symlinkat(target, &dev, name)?;
     let owner = fstat(&dev)?;
     let (user, group) = (Uid::from_raw(owner.st_uid), Gid::from_raw(owner.st_gid));
     Ok(chownat(&dev, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
@@ -220,6 +224,10 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
         (0..=room / 2).try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
     inotify::remove_watch(queue, watch)?;
     filled?;
-    let before = ioctl_fionread(queue)?.saturating_sub(EVENT_BYTES);
+    read_all_but(EVENT_BYTES, queue)
+}
+
+fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
+    let before = ioctl_fionread(queue)?.saturating_sub(bytes);
     io::copy(&mut queue.take(before), &mut io::sink()).map(drop)
 }

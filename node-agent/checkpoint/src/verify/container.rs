@@ -177,6 +177,13 @@ impl ProcDir {
         Ok(if is_deleted { Self::DELETED.to_owned() } else { target.escape_ascii().to_string() })
     }
 
+    /// Like [`ProcDir::link`], for a mapped file. CRIU maps all hard links of a file by one name, such as all applets of busybox.
+    pub(super) fn mapped(&self, name: &str) -> io::Result<String> {
+        let (path, stat) = (self.link(name)?, self.stat(name)?);
+        let has_others = stat.st_nlink > 1 && path != Self::DELETED;
+        Ok(if has_others { format!("a file of {} bytes with several names", stat.st_size) } else { path })
+    }
+
     pub(super) fn stat(&self, name: &str) -> io::Result<Stat> {
         statat(&self.dir, name, AtFlags::empty()).map_err(|errno| failed(&self.path, name, errno))
     }

@@ -14,6 +14,7 @@
 mod carry;
 mod confined;
 mod container;
+mod fifos;
 mod ipc;
 mod look;
 mod multicast;
@@ -144,6 +145,7 @@ impl Reading {
         let container = Container::find(init, freezer, Side::Target).map_err(VerifyError::Look)?;
         if verify != Verify::WithoutCarrying {
             socket_files::rename_again(&had, &container).map_err(VerifyError::Carry)?;
+            fifos::open_again(&had, &container);
             carry::personalities(&had, &container).map_err(VerifyError::Carry)?;
             peers::listen_again(&had, &container).map_err(VerifyError::Carry)?;
         }
@@ -187,8 +189,9 @@ impl Expected {
         if !self.is_compared(*verify) {
             return Ok(());
         }
-        let is_unwanted =
-            |difference: &Difference<'_>| !tightened.iter().any(|one| difference.is_due_to(one));
+        let is_unwanted = |difference: &Difference<'_>| {
+            !difference.is_rounding() && !tightened.iter().any(|one| difference.is_due_to(one))
+        };
         let completed = early.map(|early| {
             let mut look = early.end()?;
             look.threads(container)?;

@@ -136,6 +136,20 @@ impl Snapshot {
 }
 
 impl Difference<'_> {
+    /// Whether the target's kernel has only rounded a socket's timeout up to its own ticks.
+    pub(super) fn is_rounding(&self) -> bool {
+        const TICK_US_MAX: i64 = 10_000;
+        let micros = |value| {
+            let [seconds, _, micros, _] =
+                Fact { subject: self.subject, name: self.name, value }.numbers::<i32, 4>().ok()?;
+            Some(i64::from(seconds) * 1_000_000 + i64::from(micros))
+        };
+        matches!(self.name, "SO_RCVTIMEO" | "SO_SNDTIMEO")
+            && micros(self.was)
+                .zip(self.is.and_then(micros))
+                .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
+    }
+
     /// Whether the guard has caused this difference on purpose.
     pub(super) fn is_due_to(&self, restriction: &Tightened) -> bool {
         let numbers = |radix| [Some(self.was), self.is].map(|text| u64::from_str_radix(text?, radix).ok());
@@ -199,6 +213,15 @@ mod tests {
         let found: Vec<_> = had.lacking_in(&has).map(|difference| had.describe(&difference)).collect();
         let wanted: Vec<_> = said.iter().map(|end| format!("limits of process 7 (db): {end}")).collect();
         assert_eq!(found, wanted);
+    }
+
+    #[test]
+    fn a_timeout_may_become_longer_by_a_tick() {
+        let (row, subject, name, was) =
+            (Row::SocketOptions, Subject::Container, "SO_RCVTIMEO", "0 0 999000 0");
+        let afterwards = [Some("1 0 0 0"), Some("1 0 9000 0"), Some("0 0 996000 0"), None];
+        let is_rounding = |is| Difference { row, subject, name, was, is }.is_rounding();
+        assert_eq!(afterwards.map(is_rounding), [true, false, false, false]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The file at which a Unix socket is reached. HAProxy, supervisord, ssh and the JVM bind a temporary name, and then rename or link it.
 //! CRIU binds the temporary name again, wherever that leads by now, and nobody finds the socket.
 //!
-//! So the restored process renames the file. If the temporary name was removed, CRIU would remove it again, and nothing could give
+//! So the restored init renames the file. If the temporary name was removed, CRIU would remove it again, and nothing could give
 //! the file a name. The source therefore strikes that out of the images.
 
 use std::collections::BTreeSet;
@@ -74,7 +74,7 @@ fn undeleted<'a>(mut file: Message<'a>, inodes: &BTreeSet<u64>) -> Result<Messag
     Ok(file)
 }
 
-/// Has each process give the files of its sockets the names that they had.
+/// Has the init give the files of sockets the names that they had. Other processes may have changed their root.
 pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in named(had) {
         let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else { continue };
@@ -90,7 +90,7 @@ pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<
             visit.write(page, both.as_bytes())?;
             visit.call(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
         };
-        visit(container.pid_of(fact.subject)?, |visit| visit.with_page(rename)).map_err(|error| {
+        visit(container.init, |visit| visit.with_page(rename)).map_err(|error| {
             io::Error::other(format!(
                 "rename the socket {bound} to {:?}: {}",
                 fact.value,

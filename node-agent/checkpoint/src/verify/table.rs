@@ -97,6 +97,15 @@ const CHANGES: &[(&str, &str)] = &[
         "The next process id; a stopped child",
         "Free ids are used again from the lowest on. A parent hears once more that its child has stopped",
     ),
+    (
+        "A program or mapped file with several hard links",
+        "`/proc/PID/exe` and `maps` may show another of its names",
+    ),
+    ("`SO_RCVTIMEO`, `SO_SNDTIMEO`", "They are rounded up to the ticks of the target's kernel"),
+    (
+        "What inotify reports",
+        "A watch loses `IN_EXCL_UNLINK`. It may also report the temporary names of restored sockets and deleted files",
+    ),
     ("A file made with `O_TMPFILE`", "It keeps its contents, but `linkat` can't give it a name any more"),
     ("An empty Unix datagram that waits behind others", "It is lost, with those that follow it"),
     (

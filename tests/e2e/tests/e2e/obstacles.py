@@ -2,7 +2,7 @@
 
 Each function takes hold of something, and then yields. If it goes on after that, it checks what it holds once in each round.
 """
-import ctypes, fcntl, itertools, mmap, os, resource, select, signal, socket, sqlite3, sys, threading, time
+import ctypes, fcntl, itertools, mmap, os, resource, select, shutil, signal, socket, sqlite3, sys, threading, time
 
 libc = ctypes.CDLL(None)
 libc.mmap.restype = ctypes.c_void_p
@@ -213,6 +213,33 @@ def unused_fifo():
     reader = os.open("/tmp/fifo", os.O_NONBLOCK)
     while True:
         assert not any(select.select([reader], [], [], 0))
+        yield
+
+
+def hard_links():
+    """Two processes run one program by different names, as with Docker's image of busybox."""
+    shutil.copy(sys.executable, "/tmp/one"), os.link("/tmp/one", "/tmp/two")
+    for name in "/tmp/one", "/tmp/two":
+        os.posix_spawn(name, [sys.executable, "-Sc", "import signal; signal.pause()"], {})
+
+
+def dotnet_watch():
+    IN_MODIFY, IN_EXCL_UNLINK = 2, 1 << 26
+    assert libc.inotify_add_watch(libc.inotify_init(), b"/usr", IN_MODIFY | IN_EXCL_UNLINK) > 0
+
+
+def replaced_link():
+    os.remove("/dev/stdout"), os.symlink("/proc/1/fd/1", "/dev/stdout")
+
+
+def jailed_listener():
+    """Only a process with another root has the socket, which was renamed. So it is with HAProxy."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("/tmp/draft"), listener.listen(), os.rename("/tmp/draft", "/tmp/admin")
+        child(lambda: os.chroot("/usr") or any(listener.accept()[0].close() for _ in itertools.count()))
+    while True:
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect("/tmp/admin"), client.recv(1)
         yield
 
 

@@ -40,6 +40,20 @@ fn local_connections_locks_and_spawning_survive_moves_and_crashes() -> Result<()
     })
 }
 
+#[test]
+fn the_comparison_lets_everyday_programs_move() -> Result<()> {
+    with("usual", TWO, |cluster| {
+        cluster.import("python")?;
+        let cases = ["jailed_listener", "hard_links", "dotnet_watch", "replaced_link", "unused_fifo"];
+        let task = &start(cluster, "usual", &cases)?;
+        for _there_and_back in 0..2 {
+            cluster.moved(task, &nodes(cluster, task)?.1)?;
+            goes_on(cluster, task)?;
+        }
+        Ok(())
+    })
+}
+
 /// Functions of `obstacles.py`, and what the dry run says of each.
 const REFUSED: [(&str, &str); 14] = [
     ("no_files", "its limit of 0 open files"),
@@ -85,9 +99,7 @@ fn obstacles_are_named_before_the_freeze() -> Result<()> {
 fn what_criu_would_lose_keeps_a_task_where_it_is() -> Result<()> {
     with("kept", TWO, |cluster| {
         cluster.import("python")?;
-        for (case, says) in
-            [("named_sender", "datagram"), ("urgent_byte", "urgent"), ("unused_fifo", "the input was open")]
-        {
+        for (case, says) in [("named_sender", "datagram"), ("urgent_byte", "urgent")] {
             let task = &start(cluster, &case.replace('_', "-"), &[case])?;
             let ended = cluster.migration_over(&cluster.migrate(task, &nodes(cluster, task)?.1)?)?;
             ensure!(ended.failure.contains(says), "{case}: {ended:?}");

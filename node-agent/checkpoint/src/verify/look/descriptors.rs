@@ -86,6 +86,8 @@ fn note_epoll(subject: Subject, watch: &str, into: &mut Snapshot) {
 fn note_inotify(subject: Subject, watch: &str, into: &mut Snapshot) {
     let mut fields = watch.split(' ');
     let number = fields.next().unwrap_or_default();
-    let mask = fields.find(|field| field.starts_with("mask:")).unwrap_or_default();
-    into.note(Row::Events, subject, format_args!("watch {number}"), mask);
+    let mask = fields.find_map(|field| u32::from_str_radix(field.strip_prefix("mask:")?, 16).ok());
+    // CRIU loses this flag, which only spares a program some events. .NET always sets it.
+    let mask = mask.unwrap_or(0) & !libc::IN_EXCL_UNLINK;
+    into.note(Row::Events, subject, format_args!("watch {number}"), format_args!("mask {mask:x}"));
 }

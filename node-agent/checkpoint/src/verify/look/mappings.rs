@@ -52,7 +52,7 @@ impl Files {
         let (mut names, compared) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), bits(COMPARED));
         let named = |&vmas::Mapping { start, end, flags, offset_pages, path }: &vmas::Mapping| {
             if path != 0 && !names.contains_key(&path) {
-                names.insert(path, last_part(&dir.link(&format!("map_files/{start:x}-{end:x}"))?).into());
+                names.insert(path, last_part(&dir.mapped(&format!("map_files/{start:x}-{end:x}"))?).into());
             }
             let file = names.get(&path).map(|name| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
             Ok(Mapping { start, end, flags: flags & compared, file })

@@ -25,6 +25,8 @@ use super::{Row, options};
 use crate::manifest::StdioPipes;
 use objects::{Object, Surroundings};
 
+pub(super) const FIRST_DESCRIPTOR: &str = "the first descriptor of its object";
+
 /// How many objects one thread looks at in a row. Fewer aren't worth another thread.
 const OBJECTS_AT_A_TIME: usize = 16;
 
@@ -119,7 +121,7 @@ fn distinct(opened: impl Iterator<Item = Object>, into: &mut Snapshot) -> Vec<Ob
         let Some(identity) = object.identity() else { return true };
         let first = *firsts.entry(identity).or_insert(object.holder);
         if first != object.holder {
-            into.note(Row::Descriptors, object.holder.subject(), "the first descriptor of its object", first);
+            into.note(Row::Descriptors, object.holder.subject(), FIRST_DESCRIPTOR, first);
         }
         first == object.holder
     };

@@ -19,6 +19,7 @@ use crate::verify::multicast::{self, Group};
 use crate::verify::snapshot::{Snapshot, Subject, words};
 use crate::verify::{Row, timers};
 
+pub(in crate::verify) const INPUT_IS_OPEN: (&str, &str) = ("the input", "open");
 pub(super) const UNREAD_BYTES: &str = "the number of unread bytes";
 
 /// The major number of the slaves of pseudoterminals, and both numbers of `/dev/ptmx`.
@@ -27,9 +28,9 @@ const PTY_MASTER: (u32, u32) = (5, 2);
 
 /// A descriptor of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Holder {
-    pub(super) process: u32,
-    pub(super) fd: i32,
+pub(in crate::verify) struct Holder {
+    pub(in crate::verify) process: u32,
+    pub(in crate::verify) fd: i32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +124,12 @@ pub(super) fn note(object: &Object, around: &Surroundings<'_>, into: &mut Snapsh
             into.note(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
             into.note(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);
             let has_ended = events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
-            into.note(Row::Queues, subject, "the input", if has_ended { "ended" } else { "open" });
+            into.note(
+                Row::Queues,
+                subject,
+                INPUT_IS_OPEN.0,
+                if has_ended { "ended" } else { INPUT_IS_OPEN.1 },
+            );
         }
         Kind::Timer { is_absolute } => timers::note(&fd, is_absolute, (subject, container.side), into)?,
         Kind::Terminal => note_terminal(subject, &fd, into),

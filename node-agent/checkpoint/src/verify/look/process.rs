@@ -46,7 +46,7 @@ pub(super) fn note(
     let subject = Subject::Process(process.id);
     into.note(Row::Directories, subject, "the working directory", dir.link("cwd")?);
     into.note(Row::Directories, subject, "the root directory", dir.link("root")?);
-    into.note(Row::Names, subject, "the program", dir.link("exe")?);
+    into.note(Row::Names, subject, "the program", dir.mapped("exe")?);
     for name in ["oom_score_adj", "personality"] {
         into.note(Row::Scheduling, subject, name, dir.read(name)?.trim());
     }
