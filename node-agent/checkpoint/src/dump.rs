@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::Flock;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -33,6 +34,7 @@ use crate::freezer::{Freezer, FreezerError};
 use crate::locks::Looking;
 use crate::loopback::Closed;
 use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
+use crate::runaways;
 use crate::sockets::{self, SocketError};
 use crate::terminals;
 use crate::verify::{Noting, Seizing};
@@ -192,6 +194,7 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     let failed = |cause: SessionError| DumpError::Criu { init: spec.init, cause };
     // This is needed once per process, and takes time that is better spent while the container still runs.
     withhold::prepare();
+    runaways::prepare();
     let mut run = Run::new(spec, hooks);
     let mut place = Place { network: Some(format!("/proc/{}/ns/net", spec.init).into()), ..Place::default() };
     let links = spec.logs.join("namespaces");
@@ -284,6 +287,7 @@ struct Run<'a> {
     since: Instant,
     phases: Phases,
     carried: Carried,
+    entrance: Option<Flock<File>>,
     locks: Option<Looking>,
     seizing: Option<Seizing>,
     snapshot: Option<Noting>,
@@ -302,6 +306,7 @@ impl<'a> Run<'a> {
             since,
             phases,
             carried,
+            entrance: None,
             locks: None,
             seizing: None,
             snapshot: None,
@@ -332,7 +337,11 @@ impl<'a> Run<'a> {
         (self.hooks.ready)()?;
         self.phases.start = self.lap();
         vfork::freeze(&self.spec.freezer)?;
+        let entrance = self.spec.freezer.close_entrance();
         self.carried = (self.hooks.frozen)()?;
+        self.entrance =
+            Some(entrance.map_err(|_| Refused::because("a command is just entering the container (exec)"))?);
+        runaways::check(&self.spec.freezer)?;
         self.seizing = Some(Seizing::begin(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
             self.spec.shares.is_none().then(|| Closed::new(self.spec.init, "dump")).transpose()?;

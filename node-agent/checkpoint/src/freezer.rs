@@ -3,13 +3,14 @@
 //! The freezer decides whether a container runs while it is being moved. CRIU may come and go, and the agent may die and
 //! come back: a frozen cgroup stays frozen until somebody thaws it.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -144,6 +145,24 @@ impl Freezer {
             }
             thread::sleep(PAUSE);
         }
+    }
+
+    /// Takes the lock that whoever starts a process in the cgroup must hold meanwhile. CRIU thaws the cgroup while it dumps, so a
+    /// new process would run beside the stopped ones.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::WouldBlock`] during a dump.
+    pub fn open_entrance(&self) -> io::Result<Flock<File>> {
+        self.lock(FlockArg::LockSharedNonblock)
+    }
+
+    /// Keeps new processes out until the lock is dropped. Fails while one is entering.
+    pub(crate) fn close_entrance(&self) -> io::Result<Flock<File>> {
+        self.lock(FlockArg::LockExclusiveNonblock)
+    }
+
+    fn lock(&self, how: FlockArg) -> io::Result<Flock<File>> {
+        Flock::lock(File::open(self.dir().join("cgroup.procs"))?, how).map_err(|(_, errno)| errno.into())
     }
 
     /// Lets every task of the cgroup run again. Safe to repeat.

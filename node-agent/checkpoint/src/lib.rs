@@ -41,6 +41,7 @@ pub mod pages;
 pub mod preflight;
 pub mod ranges;
 pub mod restore;
+mod runaways;
 pub mod sockets;
 mod sys;
 pub mod terminals;

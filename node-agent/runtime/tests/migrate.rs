@@ -81,7 +81,11 @@ fn take_without(
         stdio: state.stdio,
         log_level: LogLevel::Errors,
     };
-    let hooks = DumpHooks { ready: &mut || Ok(()), frozen, held: &mut |_| Fate::Kill };
+    let held = &mut |_: &_| {
+        assert!(spec.freezer.open_entrance().is_err(), "no command may enter during a dump");
+        Fate::Kill
+    };
+    let hooks = DumpHooks { ready: &mut || Ok(()), frozen, held };
     let outcome = dump(&criu(), &spec, hooks).expect("dump");
     assert!(matches!(outcome, Outcome::Killed { complaint: None, .. }), "{outcome:?}");
     assert_eq!(wait_exit(container).signal, Some(libc::SIGKILL));

@@ -79,7 +79,10 @@ pub enum Provisioning {
     /// The image takes a block when it is written, and gives it back when its file is deleted. Writes fail while the disk is full.
     Thin,
     /// The image takes all of its size when it is mounted, so a full disk does the volume no harm.
-    Thick,
+    Thick {
+        /// What must stay free on the disk.
+        reserve_bytes: u64,
+    },
 }
 
 impl Provisioning {
@@ -88,10 +91,19 @@ impl Provisioning {
     /// # Errors
     /// When the disk is too full, or its file system lacks fallocate(2).
     pub fn allocate(self, image: &Path, size_bytes: u64) -> Result<(), Failure> {
-        if self == Self::Thin {
-            return Ok(());
-        }
+        let Self::Thick { reserve_bytes } = self else { return Ok(()) };
         let file = File::options().write(true).open(image).map_err(failed("open", image))?;
+        // A call of fallocate that fails keeps all that it has got.
+        let disk = fstatvfs(&file).map_err(failed("measure the disk of", image))?;
+        let taken =
+            rustix::fs::fstat(&file).map_err(failed("look at", image))?.st_blocks.unsigned_abs() * 512;
+        let (needed, free) =
+            (size_bytes.saturating_sub(taken), (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes));
+        if needed > free {
+            let mib = (needed - free).div_ceil(1 << 20);
+            let text = format!("the disk lacks {mib} MiB; make room, or turn `limits.thick_volumes` off");
+            return Err(failed("allocate all of", image)(io::Error::new(io::ErrorKind::StorageFull, text)));
+        }
         fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes).map_err(failed("allocate all of", image))
     }
 }

@@ -3,6 +3,8 @@
 //! that it imports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::images::Images;
@@ -16,20 +18,24 @@ const FILE_KIND: u32 = 1;
 const FILE_NAMED: u32 = 3;
 const FILE_INET: u32 = 4;
 const FILE_INOTIFY: u32 = 13;
+const FILE_UNIX: u32 = 16;
 
 const KIND_NAMED: u32 = 1;
 const KIND_INET: u32 = 4;
+const KIND_UNIX: u32 = 5;
 const KIND_INOTIFY: u32 = 8;
 const KIND_PACKET: u32 = 10;
-/// Pipe, FIFO, Unix socket, eventfd, epoll, signalfd, terminal, netlink socket, namespace, timerfd, memfd and pidfd. Left out are
+/// Pipe, FIFO, eventfd, epoll, signalfd, terminal, netlink socket, namespace, timerfd, memfd and pidfd. Left out are
 /// fanotify, tun, BPF maps and the files of plugins.
-const OTHER_KINDS: [u32; 12] = [2, 3, 5, 6, 7, 9, 11, 13, 14, 17, 18, 20];
+const OTHER_KINDS: [u32; 11] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 18, 20];
 
 const NAMED_ID: u32 = 1;
 const NAMED_PATH: u32 = 6;
 const NAMED_MOUNT: u32 = 7;
 const NAMED_INHERITED: u32 = 9;
 const INET_TYPE: u32 = 4;
+const UNIX_NAME: u32 = 11;
+const UNIX_DIRECTORY: u32 = 14;
 const INOTIFY_WATCHES: u32 = 5;
 const WATCH_HANDLE: u32 = 7;
 const HANDLE_PATH: u32 = 4;
@@ -54,7 +60,7 @@ struct Named {
 }
 
 pub(super) fn check(images: &Images<'_>, grant: &Grant, tree: &Tree) -> Result<(), GuardError> {
-    let mut named = BTreeMap::new();
+    let (mut named, mut sockets) = (BTreeMap::new(), BTreeSet::new());
     let may_be_raw = grant.capabilities & u64::from(NET_RAW) != 0;
     for file in images.read("files")?.entries() {
         let file = file?;
@@ -64,6 +70,7 @@ pub(super) fn check(images: &Images<'_>, grant: &Grant, tree: &Tree) -> Result<(
             KIND_INET | KIND_PACKET => {
                 require!(may_be_raw, "a process has a raw socket, but the container lacks NET_RAW")
             }
+            KIND_UNIX => sockets.extend(bound_path(&file.message(FILE_UNIX)?)?),
             KIND_INOTIFY => check_watches(&file.message(FILE_INOTIFY)?, tree)?,
             kind => require!(
                 OTHER_KINDS.contains(&kind),
@@ -71,6 +78,8 @@ pub(super) fn check(images: &Images<'_>, grant: &Grant, tree: &Tree) -> Result<(
             ),
         }
     }
+    let root = grant.ids.iter().find(|range| range[0] == 0).map_or(0, |range| range[1]);
+    sockets.iter().try_for_each(|path| tree.check_socket(path, root))?;
     if images.has("remap-fpath") {
         images
             .read("remap-fpath")?
@@ -96,6 +105,13 @@ fn note(named: &mut BTreeMap<u32, Named>, file: &Message<'_>) -> Result<(), Guar
         named.insert(file.number(NAMED_ID)?, Named { path, end, mount: mount.map(|number| number / 2) });
     require!(before.is_none(), "two files have the same number");
     Ok(())
+}
+
+/// Nothing for a Unix socket without a name, or with an abstract one.
+fn bound_path(socket: &Message<'_>) -> Result<Option<PathBuf>, Malformed> {
+    let name = socket.bytes(UNIX_NAME)?.split(|byte| *byte == 0).next().filter(|name| !name.is_empty());
+    let dir = if socket.has(UNIX_DIRECTORY) { socket.path(UNIX_DIRECTORY)? } else { Path::new("") };
+    Ok(name.map(|name| Path::new("/").join(dir).join(OsStr::from_bytes(name))))
 }
 
 fn is_raw(socket: &Message<'_>) -> Result<bool, Malformed> {

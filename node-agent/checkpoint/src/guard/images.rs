@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::wire::{self, Malformed, Message};
@@ -73,6 +74,12 @@ impl<'a> Images<'a> {
             .and_then(|file| file.take(most_bytes).read_to_end(&mut bytes))
             .map_err(failed(&path))?;
         Ok(Image { name: name.to_owned(), bytes })
+    }
+
+    /// Reads a part of an image that must be there.
+    pub(super) fn read_at(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), GuardError> {
+        let path = self.dir.join(format!("{name}.img"));
+        File::open(&path).and_then(|file| file.read_exact_at(into, offset)).map_err(failed(&path))
     }
 
     /// Replaces the entries of an image, and notes why.

@@ -18,6 +18,7 @@ mod namespaces;
 mod paths;
 mod processes;
 mod seccomp;
+mod vdso;
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +124,10 @@ pub(crate) fn admit(
     let processes = processes::admit(&mut images, grant)?;
     let mount_namespace = namespaces::admit(&mut images, spec.shares, &grant.ids, &processes)?;
     seccomp::admit(&mut images, &grant.filters, &processes)?;
+    processes
+        .iter()
+        .filter(|process| !process.threads.is_empty())
+        .try_for_each(|process| vdso::check(&images, process))?;
     let tree = mounts::admit(&mut images, spec, grant, mount_namespace)?;
     files::check(&images, grant, &tree)?;
     locks.iter().try_for_each(check_lock)?;

@@ -4,11 +4,12 @@
 //! and the links in `/proc` lead to CRIU's descriptors and to other processes. The paths of a real dump come from the kernel, which
 //! names a file without any link. Only the path of a deleted file can lead through a link, which the task has made later.
 
+use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, openat2, readlinkat, statat};
 use rustix::io::Errno;
 
 use super::images::failed;
@@ -16,6 +17,9 @@ use super::{GuardError, require};
 
 /// CRIU gives this ending for a moment to whatever is in the way of a deleted Unix socket. That may be a link.
 const PARKED: &[u8] = b".criu-sk-ghost";
+
+/// How many links the kernel follows in one path.
+const LINKS_MAX: usize = 40;
 
 /// The container's mounts. A mount comes before those below it.
 #[derive(Default)]
@@ -74,6 +78,46 @@ impl Tree {
             "the container has {path:?} open, and would get it back with the rights of root"
         );
         Ok(mount)
+    }
+
+    /// Checks the name of a Unix socket. CRIU removes what has that name and binds it, as the container's `root`. The program chose
+    /// the name, so it may have links, as `/var/run` is one. But a user's link must lead to a directory of that user.
+    pub(super) fn check_socket(&self, path: &Path, root: u32) -> Result<(), GuardError> {
+        let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
+        let (mut left, mut dir, mut linkers) =
+            (names(path.parent().unwrap_or(path)), PathBuf::new(), Vec::new());
+        while let Some(name) = left.pop() {
+            match name.as_bytes() {
+                b"." => {}
+                b".." => _ = dir.pop(),
+                _ => dir.push(name),
+            }
+            if let Some((owner, Some(target))) = self.owner_and_target(&dir)? {
+                require!(linkers.len() < LINKS_MAX, "the socket {path:?} is behind too many links");
+                linkers.push(owner);
+                dir.pop();
+                left.extend(names(&target));
+            }
+        }
+        let owner = self.owner_and_target(&dir)?.map(|found| found.0);
+        let is_theirs = linkers.into_iter().all(|linker| linker == root || Some(linker) == owner);
+        require!(
+            is_theirs,
+            "a user's symbolic link leads the socket {path:?} to {dir:?}, which isn't that user's"
+        );
+        Ok(())
+    }
+
+    /// The owner of a file that is there already, and where it leads if it is a link.
+    fn owner_and_target(&self, path: &Path) -> Result<Option<(u32, Option<PathBuf>)>, GuardError> {
+        let mount = self.check(path, End::NotFollowed)?;
+        let Content::Files(root) = &mount.content else { return Ok(None) };
+        let rest = below(path.as_os_str().as_bytes(), &mount.point).unwrap_or_default();
+        let target =
+            readlinkat(root, rest, []).ok().map(|target| OsStr::from_bytes(target.as_bytes()).into());
+        Ok(statat(root, rest, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH)
+            .ok()
+            .map(|stat| (stat.st_uid, target)))
     }
 }
 

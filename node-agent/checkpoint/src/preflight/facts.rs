@@ -137,7 +137,7 @@ pub(super) fn memory(pid: i32) -> Memory {
 }
 
 /// Reads what a process is called in its container.
-pub(super) fn name(pid: i32) -> Name {
+pub(crate) fn name(pid: i32) -> Name {
     name_in(&status(pid).unwrap_or_default(), pid)
 }
 

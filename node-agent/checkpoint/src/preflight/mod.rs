@@ -14,7 +14,7 @@ pub mod cpu;
 mod database;
 pub mod deferred;
 pub mod diag;
-mod facts;
+pub(crate) mod facts;
 mod frozen;
 mod judge;
 mod report;

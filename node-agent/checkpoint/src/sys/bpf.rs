@@ -21,6 +21,16 @@ const ATTACH_ITERATOR: u64 = 28;
 /// The licence of the program. Some helper functions are only for programs with such a licence.
 const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 
+/// The id of the helper function that writes to the iterator's reader.
+pub(crate) const SEQ_WRITE: i32 = 127;
+
+/// What an iterator walks: a thread, or all threads of a process.
+#[derive(Clone, Copy)]
+pub(crate) enum Threads {
+    One(i32),
+    AllOf(i32),
+}
+
 /// The codes of instructions (Documentation/bpf/standardization/instruction-set.rst). Loads and stores are of eight bytes.
 pub(crate) mod code {
     pub(crate) const MOVE: u8 = 0xbf;
@@ -30,6 +40,7 @@ pub(crate) mod code {
     pub(crate) const ADD: u8 = 0x07;
     pub(crate) const LOAD: u8 = 0x79;
     pub(crate) const LOAD_INT: u8 = 0x61;
+    pub(crate) const LOAD_SHORT: u8 = 0x69;
     pub(crate) const STORE: u8 = 0x7b;
     pub(crate) const STORE_INT: u8 = 0x63;
     pub(crate) const IF_EQUAL: u8 = 0x15;
@@ -90,10 +101,13 @@ fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io
     call(PROGRAM_LOAD, &attributes)
 }
 
-/// A file with what the program writes about the thread `tid`.
-pub(crate) fn iterate(program: BorrowedFd<'_>, tid: i32) -> io::Result<File> {
-    // union bpf_iter_link_info: the thread.
-    let info = [u64::from(tid.cast_unsigned()), 0];
+/// A file with what the program writes about these threads.
+pub(crate) fn iterate(program: BorrowedFd<'_>, threads: Threads) -> io::Result<File> {
+    // union bpf_iter_link_info: the thread, the process.
+    let info = match threads {
+        Threads::One(tid) => [tid, 0, 0, 0],
+        Threads::AllOf(pid) => [0, pid, 0, 0],
+    };
     let link =
         call(LINK_CREATE, &[number(&program), ATTACH_ITERATOR, pointer(&info), size_of_val(&info) as u64])?;
     call(ITERATOR_CREATE, &[number(&link)]).map(File::from)

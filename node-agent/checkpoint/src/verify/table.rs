@@ -82,7 +82,7 @@ const NOT_OFFERED: &[(&str, &str)] = &[
     ),
     ("dnotify, which inotify has replaced", "`F_NOTIFY`"),
     (
-        "Restartable sequences, which would lead [out of the sandbox](security.md#privileges). glibc needs none; TCMalloc falls back to a cache for each thread",
+        "Restartable sequences, which would lead [out of the sandbox](security.md#while-it-is-moved-or-saved). glibc needs none; TCMalloc falls back to a cache for each thread",
         "`rseq`",
     ),
 ];

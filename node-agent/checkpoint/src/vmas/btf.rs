@@ -1,11 +1,14 @@
 //! Reads the kernel's description of its own types (Documentation/bpf/btf.rst): the offsets of structure members, and the
 //! ids of functions.
 
+/// The file in which the kernel describes its own types.
+pub(crate) const FILE: &str = "/sys/kernel/btf/vmlinux";
+
 /// The kinds of types that are used here.
 mod kind {
-    pub(super) const STRUCT: u32 = 4;
-    pub(super) const UNION: u32 = 5;
-    pub(super) const FUNCTION: u32 = 12;
+    pub(crate) const STRUCT: u32 = 4;
+    pub(crate) const UNION: u32 = 5;
+    pub(crate) const FUNCTION: u32 = 12;
 }
 
 /// The size in bytes of a type without what follows it, and of a member.
@@ -13,7 +16,7 @@ const TYPE_BYTES: usize = 12;
 const MEMBER_BYTES: usize = 12;
 
 /// All types of the kernel.
-pub(super) struct Types<'a> {
+pub(crate) struct Types<'a> {
     types: &'a [u8],
     strings: &'a [u8],
     /// The offset of each type, by its id.
@@ -21,7 +24,7 @@ pub(super) struct Types<'a> {
 }
 
 impl<'a> Types<'a> {
-    pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         // The header has magic, version, flags and its own length. Then come offset and length of the types and of the
         // strings.
         let header = word(bytes, 4)?;
@@ -41,12 +44,12 @@ impl<'a> Types<'a> {
     }
 
     /// The id of a function.
-    pub(super) fn function(&self, name: &str) -> Option<u32> {
+    pub(crate) fn function(&self, name: &str) -> Option<u32> {
         u32::try_from(self.find(name, kind::FUNCTION)?).ok()
     }
 
     /// The offset of a structure's member in bytes, as an instruction needs it.
-    pub(super) fn offset(&self, structure: &str, member: &str) -> Option<i16> {
+    pub(crate) fn offset(&self, structure: &str, member: &str) -> Option<i16> {
         let bits = self.member(self.find(structure, kind::STRUCT)?, member)?;
         i16::try_from(bits / 8).ok()
     }

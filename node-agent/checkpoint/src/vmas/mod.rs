@@ -13,7 +13,7 @@ use std::fs;
 use std::io;
 use std::sync::OnceLock;
 
-mod btf;
+pub(crate) mod btf;
 mod flags;
 mod walk;
 

@@ -4,18 +4,12 @@ use std::fs;
 use std::io::{self, BufRead, Read};
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::btf::Types;
-use crate::sys::bpf::{self, step};
-
-/// The file in which the kernel describes its own types.
-const TYPES: &str = "/sys/kernel/btf/vmlinux";
+use super::btf::{self, Types};
+use crate::sys::bpf::{self, SEQ_WRITE, Threads, step};
 
 /// The name of the iterator, and of the structure that it walks.
 const ITERATOR: &str = "bpf_iter_task_vma";
 const MAPPING: &str = "vm_area_struct";
-
-/// The id of the helper function that writes to the iterator's reader.
-const SEQ_WRITE: i32 = 127;
 
 /// The size of what the program writes for each mapping: five numbers.
 const RECORD: usize = 40;
@@ -47,7 +41,7 @@ impl Mapping {
 
 impl Walker {
     pub(super) fn load() -> io::Result<Self> {
-        let bytes = fs::read(TYPES)?;
+        let bytes = fs::read(btf::FILE)?;
         let unknown = || io::Error::other("the kernel's types are not as expected");
         let types = Types::parse(&bytes).ok_or_else(unknown)?;
         let offset = |member: &str| types.offset(MAPPING, member).ok_or_else(unknown);
@@ -60,7 +54,7 @@ impl Walker {
 
     /// The mappings of process `pid`, in ascending order.
     pub(super) fn walk(&self, pid: i32) -> io::Result<Vec<Mapping>> {
-        let mut iterator = bpf::iterate(self.0.as_fd(), pid)?;
+        let mut iterator = bpf::iterate(self.0.as_fd(), Threads::One(pid))?;
         let mut mappings: Vec<Mapping> = Vec::new();
         let mut record = [0; RECORD];
         let mut buffered = io::BufReader::with_capacity(READ, &mut iterator);

@@ -30,7 +30,7 @@ use crate::sys::{
     CloneOptions, Forked, clone3, close_all_but, default_signal_actions, exit_now, send_signal, take_stdin,
 };
 use crate::terminal::open_terminal;
-use container_checkpoint::chain;
+use container_checkpoint::{Freezer, chain};
 
 /// How long a killed command may take to end.
 const KILL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
@@ -128,6 +128,9 @@ fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, H
         // What is born there would not even begin.
         return Err(HelperError::Frozen);
     }
+    let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
+    let _entrance =
+        freezer.as_ref().map(Freezer::open_entrance).transpose().map_err(|_| HelperError::Frozen)?;
     let entry = bundle.cgroup.open_entry()?;
     // Only what is forked from here on is in it. The other namespaces are for the command alone to enter.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID)

@@ -36,8 +36,11 @@ pub(crate) struct Home {
 
 impl Home {
     fn at(machine: &Machine, dir: PathBuf) -> Self {
-        let is_thick = machine.config.limits.thick_volumes;
-        Self { dir, provisioning: if is_thick { Provisioning::Thick } else { Provisioning::Thin } }
+        let thick = Provisioning::Thick { reserve_bytes: machine.bounds.reserve.bytes };
+        Self {
+            dir,
+            provisioning: if machine.config.limits.thick_volumes { thick } else { Provisioning::Thin },
+        }
     }
 
     /// The volume's file system. It is there only if it is complete.
@@ -225,6 +228,10 @@ fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
             }
             Err(error) => Err(error.into()),
         },
+        Err(GrowError::Failed(Failure { cause, .. })) if cause.kind() == ErrorKind::StorageFull => {
+            tracing::warn!(volume = volume.name, "the volume keeps its old size: {cause}");
+            Ok(())
+        }
         grown => Ok(grown?),
     }
 }

@@ -150,3 +150,14 @@ fn a_volume_grows() {
     assert_eq!(faults(&image), None);
     wait_until_detached(&image);
 }
+
+#[test]
+fn a_thick_image_takes_all_of_its_room_or_none() {
+    use container_volume::Provisioning::Thick;
+    let image = tempfile::NamedTempFile::new().unwrap();
+    let allocate = |reserve_bytes| {
+        let is_done = Thick { reserve_bytes }.allocate(image.path(), MIB).is_ok();
+        (is_done, rustix::fs::stat(image.path()).unwrap().st_blocks > 0)
+    };
+    assert_eq!([u64::MAX, 0, u64::MAX].map(allocate), [(false, false), (true, true), (true, true)]);
+}

@@ -243,6 +243,38 @@ def jailed_listener():
         yield
 
 
+def thread_of_32_bits():
+    """The code is: push 0x23; push PAGE + 9; retfq; and then a loop."""
+    PAGE = 0x10000
+    libc.mmap(ctypes.c_void_p(PAGE), 4096, 7, 0x32, -1, 0)
+    ctypes.memmove(PAGE, bytes.fromhex("6a23 6809000100 48cb f390 ebfc"), 13)
+    threading.Thread(target=ctypes.CFUNCTYPE(None)(PAGE)).start()
+
+
+def pending_stop():
+    pid = child(signal.pause)
+    os.kill(pid, signal.SIGSTOP), os.waitpid(pid, os.WUNTRACED), os.kill(pid, signal.SIGTSTP)
+
+
+def forged_vdso():
+    """A symbol of the vDSO points out of it."""
+    libc.getauxval.restype = ctypes.c_void_p
+    vdso = libc.getauxval(33)
+    offset = ctypes.cast(ctypes.CDLL("linux-vdso.so.1")["__vdso_getcpu"], ctypes.c_void_p).value - vdso
+    with open("/proc/self/mem", "wb") as memory:
+        os.pwrite(memory.fileno(), ctypes.string_at(vdso, 2048).replace(offset.to_bytes(8, "little"), b"\xf0" * 8), vdso)
+
+
+def socket_behind_link(owner=0):
+    os.symlink("../usr/./lib", "/tmp/run"), os.lchown("/tmp/run", owner, 0)
+    kept.append(socket.socket(socket.AF_UNIX))
+    kept[-1].bind("/tmp/run/socket")
+
+
+def socket_behind_users_link():
+    socket_behind_link(1000)
+
+
 def late_ghost():
     while not os.path.exists("/tmp/ghost"):
         yield

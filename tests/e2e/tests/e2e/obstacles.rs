@@ -44,7 +44,14 @@ fn local_connections_locks_and_spawning_survive_moves_and_crashes() -> Result<()
 fn the_comparison_lets_everyday_programs_move() -> Result<()> {
     with("usual", TWO, |cluster| {
         cluster.import("python")?;
-        let cases = ["jailed_listener", "hard_links", "dotnet_watch", "replaced_link", "unused_fifo"];
+        let cases = [
+            "jailed_listener",
+            "hard_links",
+            "dotnet_watch",
+            "replaced_link",
+            "socket_behind_link",
+            "unused_fifo",
+        ];
         let task = &start(cluster, "usual", &cases)?;
         for _there_and_back in 0..2 {
             cluster.moved(task, &nodes(cluster, task)?.1)?;
@@ -96,10 +103,17 @@ fn obstacles_are_named_before_the_freeze() -> Result<()> {
 }
 
 #[test]
-fn what_criu_would_lose_keeps_a_task_where_it_is() -> Result<()> {
+fn what_criu_would_get_wrong_keeps_a_task_where_it_is() -> Result<()> {
     with("kept", TWO, |cluster| {
         cluster.import("python")?;
-        for (case, says) in [("named_sender", "datagram"), ("urgent_byte", "urgent")] {
+        for (case, says) in [
+            ("named_sender", "datagram"),
+            ("urgent_byte", "urgent"),
+            ("pending_stop", "a stop signal pending"),
+            ("forged_vdso", "has changed its vDSO"),
+            ("socket_behind_users_link", "a user's symbolic link"),
+            ("thread_of_32_bits", "in 32-bit mode"),
+        ] {
             let task = &start(cluster, &case.replace('_', "-"), &[case])?;
             let ended = cluster.migration_over(&cluster.migrate(task, &nodes(cluster, task)?.1)?)?;
             ensure!(ended.failure.contains(says), "{case}: {ended:?}");

@@ -1,0 +1,111 @@
+//! Finds threads that would run their own code in a dump, while CRIU has suspended their seccomp filters.
+//!
+//! - A thread in **32-bit mode** cuts the address of CRIU's code short, and can have its own code there.
+//! - CRIU lets a thread with a **pending stop signal** run until the signal stops it. The kernel may drop the signal instead.
+//!
+//! `/proc` doesn't show the mode of a frozen thread, so a BPF iterator asks the kernel. Without BPF nothing is found.
+
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::OnceLock;
+
+use crate::criu::Refused;
+use crate::dump::refusal;
+use crate::freezer::Freezer;
+use crate::sys::bpf::{self, Threads, step};
+use crate::vmas::btf::{self, Types};
+
+/// The code segment of 64-bit programs on x86.
+const NATIVE_CODE: u64 = 0x33;
+const STOP_SIGNALS: u64 = 1 << (libc::SIGSTOP - 1) | 1 << (libc::SIGTSTP - 1);
+
+/// Loads the program. That takes time once, best while nothing is frozen.
+pub(crate) fn prepare() -> Option<&'static OwnedFd> {
+    static PROGRAM: OnceLock<Option<OwnedFd>> = OnceLock::new();
+    let load = || {
+        let bytes = std::fs::read(btf::FILE).ok()?;
+        let types = Types::parse(&bytes)?;
+        // Before Linux 6.1 the iterator can't be limited to one process.
+        types.offset("bpf_iter_seq_task_common", "pid")?;
+        bpf::load(&program(&types)?, types.function("bpf_iter_task")?).ok()
+    };
+    PROGRAM.get_or_init(load).as_ref()
+}
+
+/// Refuses a frozen container that has such a thread.
+pub(crate) fn check(freezer: &Freezer) -> Result<(), Refused> {
+    let Some(program) = prepare() else { return Ok(()) };
+    for pid in freezer.pids().map_err(|error| refusal(&error))? {
+        if let Some(what) = find(program, pid).map_err(|error| refusal(&error))? {
+            let process = crate::preflight::facts::name(pid);
+            return Err(Refused::because(format!("{process} {what}, which CRIU can't save safely")));
+        }
+    }
+    Ok(())
+}
+
+fn find(program: &OwnedFd, pid: i32) -> io::Result<Option<&'static str>> {
+    let mut records = Vec::with_capacity(4096);
+    bpf::iterate(program.as_fd(), Threads::AllOf(pid))?.read_to_end(&mut records)?;
+    Ok(records.as_chunks::<8>().0.as_chunks().0.iter().find_map(|thread| {
+        let [code, pending, blocked, shared] = thread.map(u64::from_ne_bytes);
+        let is_stopping = (pending | shared) & !blocked & STOP_SIGNALS != 0;
+        let foreign = (code != NATIVE_CODE).then_some("has a thread in 32-bit mode");
+        foreign.or(is_stopping.then_some("has a stop signal pending (SIGCONT removes it)"))
+    }))
+}
+
+/// `if (task) seq_write(meta->seq, {its code segment, its pending and its blocked signals, those pending for its process})`.
+fn program(types: &Types<'_>) -> Option<[u64; 22]> {
+    use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, LOAD_SHORT, MOVE, SET, STORE};
+    const STACK: u8 = 10;
+    const TASK_REGISTERS: i32 = 175;
+    let (task, set) = (|member| types.offset("task_struct", member), types.offset("sigpending", "signal")?);
+    Some([
+        step(MOVE, 6, 1, 0, 0),
+        step(LOAD, 7, 6, 8, 0),
+        step(IF_EQUAL, 7, 0, 17, 0),
+        step(MOVE, 1, 7, 0, 0),
+        step(CALL, 0, 0, 0, TASK_REGISTERS),
+        step(LOAD_SHORT, 1, 0, types.offset("pt_regs", "cs")?, 0),
+        step(STORE, STACK, 1, -32, 0),
+        step(LOAD, 1, 7, task("pending")? + set, 0),
+        step(STORE, STACK, 1, -24, 0),
+        step(LOAD, 1, 7, task("blocked")?, 0),
+        step(STORE, STACK, 1, -16, 0),
+        step(LOAD, 1, 7, task("signal")?, 0),
+        step(LOAD, 1, 1, types.offset("signal_struct", "shared_pending")? + set, 0),
+        step(STORE, STACK, 1, -8, 0),
+        step(LOAD, 1, 6, 0, 0),
+        step(LOAD, 1, 1, 0, 0),
+        step(MOVE, 2, STACK, 0, 0),
+        step(ADD, 2, 0, 0, -32),
+        step(SET, 3, 0, 0, 32),
+        step(CALL, 0, 0, 0, bpf::SEQ_WRITE),
+        step(SET, 0, 0, 0, 0),
+        step(EXIT, 0, 0, 0, 0),
+    ])
+}
+
+#[cfg(all(test, target_arch = "x86_64"))]
+mod tests {
+    use nix::sys::signal::{Signal, kill};
+    use nix::sys::wait::{WaitPidFlag, waitpid};
+    use nix::unistd::Pid;
+
+    use super::*;
+
+    #[test]
+    fn a_stopped_process_passes_unless_another_stop_is_pending() {
+        let program = prepare().unwrap();
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let pid = Pid::from_raw(child.id().cast_signed());
+        kill(pid, Signal::SIGSTOP).and_then(|()| waitpid(pid, Some(WaitPidFlag::WUNTRACED))).unwrap();
+        let stopped = find(program, pid.as_raw());
+        kill(pid, Signal::SIGSTOP).unwrap();
+        let twice = find(program, pid.as_raw());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!([stopped, twice].map(|found| found.unwrap().is_some()), [false, true]);
+    }
+}
