@@ -249,7 +249,7 @@ mod tests {
     /// Clap would give such an argument's value to the global flag, too.
     #[test]
     fn no_argument_has_the_id_of_a_global_flag() {
-        let top = <Cli as clap::CommandFactory>::command();
+        let top = Cli::command();
         let mut commands: Vec<_> = top.get_subcommands().collect();
         while let Some(command) = commands.pop() {
             for id in command.get_arguments().map(clap::Arg::get_id) {

@@ -157,8 +157,9 @@ mod tests {
         let dir = ProcDir::of(shell.id().cast_signed()).unwrap();
         let both = [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
         let [quick, slow] = both.map(|listed| Files::default().name(&listed, &dir).unwrap());
+        let code = format!("rd ex {}+", last_part(&dir.mapped("exe").unwrap()));
         shell.wait().unwrap();
         assert_eq!(quick, slow);
-        assert!(quick.iter().any(|mapping| mapping.to_string().contains("rd ex libc.so.6+")), "{quick:?}");
+        assert!(quick.iter().any(|mapping| mapping.to_string().contains(&code)), "{quick:?}");
     }
 }
