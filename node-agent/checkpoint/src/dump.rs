@@ -337,6 +337,7 @@ impl<'a> Run<'a> {
         (self.hooks.ready)()?;
         self.phases.start = self.lap();
         vfork::freeze(&self.spec.freezer)?;
+        // The hook comes before any refusal: from its call on, the caller thaws.
         let entrance = self.spec.freezer.close_entrance();
         self.carried = (self.hooks.frozen)()?;
         self.entrance =

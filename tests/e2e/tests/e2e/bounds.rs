@@ -1,7 +1,7 @@
 //! Neither tasks nor images take all of a node.
 
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, Size, with_disks};
+use dray_e2e::cluster::{Cluster, Size, with, with_disks};
 use dray_e2e::disks::{Full, THICK_VOLUMES};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
@@ -49,8 +49,7 @@ fn a_thick_volume_takes_writes_while_its_disk_is_full() -> Result<()> {
     with_disks("thick", Size { schedulers: 1, nodes: 2 }, 128, |cluster| {
         cluster.import("busybox")?;
         cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
-        let volume = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
-        cluster.apply(&shell("db", 1, "exec sleep 9999").replace("resources:", volume))?;
+        cluster.apply(&with_volume())?;
         let write =
             "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file && sync -f /data";
         for _node in 0..2 {
@@ -64,6 +63,23 @@ fn a_thick_volume_takes_writes_while_its_disk_is_full() -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// The check at the end of each test would find the volume's loop device.
+#[test]
+fn a_frozen_volume_goes_with_its_cluster() -> Result<()> {
+    with("icy", Size { schedulers: 1, nodes: 1 }, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&with_volume())?;
+        let node = cluster.running("db-0")?.node;
+        let freeze = format!("fsfreeze --freeze {}/volumes/*/files", cluster.data_dir(&node)?.display());
+        cluster.ctl(&["local", "exec", &node, "--", "sh", "-c", &freeze]).map(drop)
+    })
+}
+
+fn with_volume() -> String {
+    let volume = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
+    shell("db", 1, "exec sleep 9999").replace("resources:", volume)
 }
 
 /// The task moves first, because the shim of a restored container has its files mounted.
