@@ -61,18 +61,32 @@ fn kernel_tests(lab: &mut Lab) -> Result<String> {
     let guest = lab.cluster.guest(1)?;
     let (mut passed, mut failures) = (0, Vec::new());
     for test in lab.tests.iter().filter(|test| !test.is_program && test.name != CLUSTER_TESTS) {
-        // One after the other, and not those of cost: QEMU is slow.
-        let command = format!("{MOUNT}/tests/{} --test-threads 1 --skip figures::", test.name);
-        let answer = guest.try_run(&as_service(&command), TESTS)?;
-        let ok = answer.text.lines().filter(|line| line.ends_with("... ok")).count();
-        passed += ok;
-        println!("vm:         {}: {ok} tests", test.name);
-        if !answer.succeeded {
-            failures.push(format!("{}:\n{}", test.name, answer.text));
+        for part in parts(lab, &test.name)? {
+            // One after the other, and not those of cost: QEMU is slow. The machine has no `docs/`.
+            let command =
+                format!("{MOUNT}/tests/{part} --test-threads 1 --skip figures:: --skip the_documentation");
+            let answer = guest.try_run(&as_service(&command), TESTS)?;
+            let ok = answer.text.lines().filter(|line| line.ends_with("... ok")).count();
+            passed += ok;
+            println!("vm:         {part}: {ok} tests");
+            if !answer.succeeded {
+                println!("{}", answer.text);
+                failures.push(part);
+            }
         }
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(format!("{passed} tests"))
+}
+
+/// The commands that run all tests of a program. The runtime's moves take too long for one.
+fn parts(lab: &Lab, program: &str) -> Result<Vec<String>> {
+    if program != "runtime-migrate" {
+        return Ok(vec![program.to_owned()]);
+    }
+    let listed = lab.cluster.guest(1)?.run(&format!("{MOUNT}/tests/{program} --list"), SOON)?;
+    let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+    Ok(names.map(|name| format!("{program} --exact {name}")).collect())
 }
 
 fn moves_by_soft_dirty(lab: &mut Lab) -> Result<String> {
