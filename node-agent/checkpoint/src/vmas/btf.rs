@@ -6,9 +6,9 @@ pub(crate) const FILE: &str = "/sys/kernel/btf/vmlinux";
 
 /// The kinds of types that are used here.
 mod kind {
-    pub(crate) const STRUCT: u32 = 4;
-    pub(crate) const UNION: u32 = 5;
-    pub(crate) const FUNCTION: u32 = 12;
+    pub(super) const STRUCT: u32 = 4;
+    pub(super) const UNION: u32 = 5;
+    pub(super) const FUNCTION: u32 = 12;
 }
 
 /// The size in bytes of a type without what follows it, and of a member.

@@ -1,11 +1,11 @@
 //! Asks the kernel what a container has. Nothing here changes the container, or touches its memory.
 //!
-//! A look has four parts, so that each can be taken when CRIU leaves those things alone. CRIU waits only for those in capitals.
+//! A [`Look`] has four parts, so that most of it can be taken while CRIU works on other things.
 //!
-//! ```text
-//! source: mappings, while CRIU seizes ─► THREADS ─► processes and the rest, while CRIU dumps
-//! target: mappings and processes, while CRIU gives the threads their credentials and registers ─► THREADS and THE REST
-//! ```
+//! - The source reads the mappings while CRIU stops the threads. CRIU then waits for [`Look::threads`]. The other two parts run
+//!   during the dump.
+//! - The target reads the mappings and the processes while CRIU restores credentials and registers. The move then waits for
+//!   [`Look::threads`] and [`Look::rest`].
 
 mod descriptors;
 mod mappings;
