@@ -43,8 +43,7 @@ test: images ## run every test: unit, simulation, end to end
 		command -v $${tool%:*} >/dev/null || apt-get -qq --yes --no-install-recommends install $${tool#*:} >/dev/null; done
 	tests/run.sh
 
-test-upgrade: images ## upgrade a running cluster of an earlier version under clients (builds that version once, in minutes)
-	tests/earlier/build.sh
+test-upgrade: images ## upgrade a running cluster to a simulated next release, under clients
 	cargo build --locked $(PROGRAMS)
 	cargo test --locked -p dray-e2e --test upgrade
 

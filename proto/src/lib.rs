@@ -9,14 +9,6 @@
 
 #![forbid(unsafe_code)]
 
-/// What this version's agent knows of the protocol between agents and schedulers.
-///
-/// 1. It is told where every task of the cluster is, and asks all other nodes when there is no leader.
-/// 2. It asks where a task is when somebody on its node wants to reach it.
-/// 3. It keeps volumes that outlive their tasks. It asks tasks whether they are ready, and says so.
-/// 4. It gives containers their secrets, pulls images, and runs tasks with several containers.
-pub const AGENT_PROTOCOL: u32 = 4;
-
 pub mod accept;
 pub mod authority;
 pub mod connect;
@@ -24,6 +16,7 @@ pub mod convert;
 pub mod search;
 pub mod status;
 pub mod tls;
+pub mod version;
 
 /// Shows only the host, so that no password reaches a log.
 impl std::fmt::Debug for v1::Registry {

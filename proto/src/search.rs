@@ -56,6 +56,15 @@ pub enum SearchError {
     },
 }
 
+impl SearchError {
+    /// The leader's message, if it refused the agent for being too old or too new.
+    pub fn version_refusal(&self) -> Option<&str> {
+        let SearchError::Refused { status, .. } = self else { return None };
+        let reason = crate::status::details(status).reason;
+        matches!(reason.as_str(), "AgentTooOld" | "AgentTooNew").then(|| status.message())
+    }
+}
+
 /// One search after the other, for as long as an agent runs.
 #[derive(Debug)]
 pub struct Search {

@@ -399,7 +399,7 @@ pub fn holds_back(status: &SchedulerStatus, level: Level) -> Option<String> {
         return Some(format!("scheduler {id} can't be reached"));
     }
     let knows = Level::of_number(status.level);
-    let version = if status.version.is_empty() { "an older version" } else { &status.version };
+    let version = &status.version;
     (knows < level).then(|| format!("scheduler {id} ({version}) knows levels up to {knows}"))
 }
 
@@ -417,11 +417,10 @@ mod tests {
             ..SchedulerStatus::default()
         };
         let check = |status, says: Option<&str>| {
-            assert_eq!(holds_back(&status, Level::COUNCIL).as_deref(), says);
+            assert_eq!(holds_back(&status, Level::TEST_NEXT).as_deref(), says);
         };
         check(status(true, "0.2.0", 2), None);
         check(status(true, "0.2.0", 1), Some("scheduler 2 (0.2.0) knows levels up to 1"));
-        check(status(true, "", 0), Some("scheduler 2 (an older version) knows levels up to 1"));
         check(status(false, "", 0), Some("scheduler 2 can't be reached"));
     }
 }

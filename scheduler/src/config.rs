@@ -227,7 +227,7 @@ impl Config {
             },
             timing: file.timing,
             migrations: file.migrations,
-            level_max: file.level_max.map_or(Level::LATEST, Level::of_number).min(Level::LATEST),
+            level_max: level_max(file.level_max)?,
         };
         config.timing.check()?;
         config.migrations.check()?;
@@ -246,6 +246,16 @@ impl Config {
             moves_per_link: per_link,
             ..plan::Config::default()
         }
+    }
+}
+
+/// The highest level that this release supports, unless the operator holds the cluster at a lower one.
+fn level_max(configured: Option<u32>) -> Result<Level, String> {
+    let supported = if dray_proto::version::simulates_next() { Level::TEST_NEXT } else { Level::LATEST };
+    match configured.map(Level::of_number) {
+        Some(level) if level < Level::FIRST => Err(format!("level_max: must be at least {}", Level::FIRST)),
+        Some(level) => Ok(level.min(supported)),
+        None => Ok(supported),
     }
 }
 

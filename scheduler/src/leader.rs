@@ -16,7 +16,7 @@ use dray_proto::v1::LogsRequest;
 use futures::future::join_all;
 use scheduler_core::assignment::Duties;
 use scheduler_core::plan::{Config, Step};
-use scheduler_core::{Command, Level, Op, Reply, State, plan};
+use scheduler_core::{Command, Op, Reply, State, plan};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -159,8 +159,7 @@ impl Leader<'_> {
     /// did something: if all were refused, the same plan would be refused again.
     async fn propose(&self, steps: Vec<Step>) -> bool {
         steps.iter().for_each(|step| tracing::debug!(op = ?step.op, reason = step.reason, "plan"));
-        let level = self.cluster.handle().view(State::level);
-        let proposals = together(steps, level).into_iter().map(|op| async move {
+        let proposals = together(steps).into_iter().map(|op| async move {
             let applied = self.cluster.propose_here(Command::new(0, op)).await;
             match applied.map(|applied| applied.result) {
                 Ok(Ok(Reply::Steps { done })) => done > 0,
@@ -226,12 +225,9 @@ fn of_verdict(op: Op) -> Step {
     Step { op, reason: "what was heard from the nodes".into() }
 }
 
-/// The steps as entries of the log: many in one, where all schedulers know such entries.
-fn together(steps: Vec<Step>, level: Level) -> Vec<Op> {
+/// The steps as entries of the log: many in one.
+fn together(steps: Vec<Step>) -> Vec<Op> {
     let mut ops = steps.into_iter().map(|step| step.op);
-    if level < Level::COUNCIL {
-        return ops.collect();
-    }
     let mut entries = Vec::new();
     loop {
         let steps: Vec<Op> = ops.by_ref().take(STEPS_TOGETHER).collect();

@@ -15,12 +15,12 @@ use crate::cluster::Cluster;
 use crate::contacts::{Calls, Contacts};
 use crate::raft::host::Standing;
 use crate::transfers::Transfers;
-use crate::upgrade::{agent_protocol, first_level};
+use crate::upgrade::{Protocols, check_agent};
 use attached::Attached;
 use dray_model::NodeName;
 use dray_model::node::About;
 use dray_proto::convert::Invalid;
-use dray_proto::status::{not_leader, with_reason};
+use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::{Command, Level, Op, Reply, State};
@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use wire::agent_message::Message::Hello;
 use wire::agent_session_server::{AgentSession, AgentSessionServer};
 use wire::scheduler_message::Message;
@@ -78,10 +78,14 @@ impl Sessions {
     }
 
     /// Registers a node, in the log and among those that are heard from.
-    async fn register(&self, name: &NodeName, about: About, protocol: u32) -> Result<Attachment, Status> {
-        first_level(&self.cluster).await;
-        self.check_protocol(name, protocol)?;
+    async fn register(
+        &self,
+        name: &NodeName,
+        about: About,
+        protocol: Protocols,
+    ) -> Result<Attachment, Status> {
         let level = self.cluster.handle().view(State::level);
+        check_agent(name, &protocol, level)?;
         let op = Op::RegisterNode { name: name.clone(), about: Box::new(about) };
         let applied = self.cluster.propose_here(Command::new(0, op)).await?;
         let Reply::Session { session } = applied.result.map_err(of_refusal)? else {
@@ -89,20 +93,9 @@ impl Sessions {
         };
         self.cluster.handle().wait_applied(applied.index).await;
         let leader = || not_leader(self.cluster.leader_address().as_deref());
-        let calls = self.contacts.registered(name, session, protocol).ok_or_else(leader)?;
+        let calls = self.contacts.registered(name, session, *protocol.end()).ok_or_else(leader)?;
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
         Ok(Attachment { session, level, welcome, calls })
-    }
-
-    /// Refuses an agent that doesn't understand what it would be told.
-    fn check_protocol(&self, name: &NodeName, protocol: u32) -> Result<(), Status> {
-        let level = self.cluster.handle().view(State::level);
-        if protocol >= agent_protocol(level) {
-            return Ok(());
-        }
-        let problem = format!("the agent of {name} is too old for this cluster, which is at level {level}");
-        let advice = "install the version that the schedulers have; its containers go on meanwhile";
-        Err(with_reason(Code::FailedPrecondition, "AgentTooOld", format!("{problem}: {advice}")))
     }
 
     fn welcome(&self, state: &State, name: &NodeName) -> wire::Welcome {
@@ -152,7 +145,7 @@ impl AgentSession for Sessions {
     }
 }
 
-async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<(NodeName, About, u32), Status> {
+async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<(NodeName, About, Protocols), Status> {
     let first = timeout(HELLO, messages.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("the agent said nothing"))??;
     match first.and_then(|first| first.message) {
@@ -160,8 +153,7 @@ async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<(NodeName
             Err(Invalid::field("hello", format!("is longer than {HELLO_BYTES_MAX} bytes")).into())
         }
         Some(Hello(hello)) => {
-            // An agent that doesn't say it is of the first.
-            let protocol = hello.protocol.max(1);
+            let protocol = hello.oldest_protocol..=hello.protocol;
             let (name, about) = hello.try_into()?;
             Ok((name, about, protocol))
         }

@@ -24,8 +24,7 @@ pub async fn check(voters: &BTreeMap<u64, Voter>, own: Timing) -> Result<()> {
 
 fn difference(own: Timing, other: &SchedulerStatus) -> Option<String> {
     let SchedulerStatus { id, lease_ms, loss_ms, .. } = *other;
-    let is_old = lease_ms == 0;
-    (!is_old && (lease_ms, loss_ms) != (own.lease_ms, own.loss_ms)).then(|| {
+    ((lease_ms, loss_ms) != (own.lease_ms, own.loss_ms)).then(|| {
         format!(
             "scheduler {id} runs with lease_ms = {lease_ms} and loss_ms = {loss_ms}, and this one would with {} and {}: tasks of a \
              lost node could run twice; give all schedulers the same [timing]. To change it, stop all of them, wait for the \
@@ -45,7 +44,6 @@ mod tests {
         let other =
             |lease_ms, loss_ms| SchedulerStatus { id: 2, lease_ms, loss_ms, ..SchedulerStatus::default() };
         assert_eq!(difference(own, &other(own.lease_ms, own.loss_ms)), None);
-        assert_eq!(difference(own, &other(0, 0)), None, "it is too old to say it");
         for (lease_ms, loss_ms) in [(own.lease_ms + 1, own.loss_ms), (own.lease_ms, own.loss_ms + 1)] {
             let said = difference(own, &other(lease_ms, loss_ms)).unwrap();
             assert!(said.starts_with(&format!("scheduler 2 runs with lease_ms = {lease_ms}")), "{said}");

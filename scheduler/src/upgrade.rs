@@ -5,25 +5,41 @@
 
 use crate::cluster::{Cluster, holds_back};
 use crate::contacts::Contacts;
+use dray_model::NodeName;
+use dray_proto::status::with_reason;
 use scheduler_core::{Command, Level, Op, State};
+use std::ops::RangeInclusive;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
+use tonic::{Code, Status};
 
 /// The pause between two looks at who knows what.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The pause between two looks at who knows what, as long as a new cluster has no nodes. Its first nodes wait for the level.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-/// How long a new cluster's first nodes wait for its level. Then a scheduler that is missing holds them up no longer.
-const FIRST_LEVEL: Duration = Duration::from_secs(2);
 
-/// What an agent must know of its protocol once the cluster is at a level.
-pub fn agent_protocol(level: Level) -> u32 {
-    match level {
-        level if level >= Level::SECRETS => 4,
-        level if level >= Level::VOLUMES => 3,
-        level if level >= Level::COUNCIL => 2,
-        _ => 1,
-    }
+/// The versions of the agent protocol that an agent speaks.
+pub type Protocols = RangeInclusive<u32>;
+
+/// The version of the agent protocol that a cluster speaks at a level. The two numbers rise together.
+fn agent_protocol(level: Level) -> u32 {
+    level.number()
+}
+
+/// Checks that an agent speaks the cluster's version of the agent protocol.
+///
+/// # Errors
+/// The agent is too old or too new. The message names both versions.
+pub fn check_agent(node: &NodeName, speaks: &Protocols, level: Level) -> Result<(), Status> {
+    let needed = agent_protocol(level);
+    let (reason, age, nearest) = match needed {
+        _ if speaks.contains(&needed) => return Ok(()),
+        _ if needed > *speaks.end() => ("AgentTooOld", "old", speaks.end()),
+        _ => ("AgentTooNew", "new", speaks.start()),
+    };
+    let message = format!(
+        "the agent of {node} is too {age} for this cluster: it speaks version {nearest} of the agent protocol, and the \
+         cluster speaks version {needed}; install the release that the schedulers run. Its containers keep running"
+    );
+    Err(with_reason(Code::FailedPrecondition, reason, message))
 }
 
 /// Raises the level whenever this scheduler leads and all are ready for it; ends with the replica.
@@ -39,34 +55,45 @@ pub async fn run(cluster: Cluster, contacts: Contacts) {
                 Ok(_) | Err(_) => {}
             }
         }
-        sleep(if cluster.handle().view(is_new) { FIRST_PAUSE } else { PAUSE }).await;
+        sleep(PAUSE).await;
     }
-}
-
-/// Waits until a new cluster has its level: if its nodes came first, all of them would have to attach before it could be raised, and
-/// meanwhile each would be told of all others.
-pub async fn first_level(cluster: &Cluster) {
-    let level = async {
-        while cluster.handle().view(is_new) {
-            sleep(FIRST_PAUSE).await;
-        }
-    };
-    // Without it they begin at the lowest.
-    let _ = timeout(FIRST_LEVEL, level).await;
-}
-
-fn is_new(state: &State) -> bool {
-    state.nodes().is_empty() && state.level() < Level::LATEST
 }
 
 /// The next level, if everybody knows it.
 async fn next_level(cluster: &Cluster, contacts: &Contacts) -> Option<Level> {
     let next = cluster.handle().view(State::level).next();
     let protocol = agent_protocol(next);
-    let is_known_here = next <= Level::LATEST && protocol <= dray_proto::AGENT_PROTOCOL;
+    let is_known_here = holds_back(&cluster.status_here(), next).is_none();
     if !is_known_here || !cluster.handle().view(|state| contacts.all_know(state, protocol)) {
         return None;
     }
     let schedulers = cluster.statuses().await;
     schedulers.iter().all(|one| holds_back(one, next).is_none()).then_some(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_of_another_version_is_refused_with_both_versions() {
+        let check = |speaks, level| {
+            let checked = check_agent(&"node-1".parse().unwrap(), &speaks, level);
+            checked.err().map(|refused| refused.message().to_owned()).unwrap_or_default()
+        };
+        assert_eq!(
+            check(1..=1, Level::FIRST) + &check(1..=2, Level::FIRST) + &check(1..=2, Level::TEST_NEXT),
+            ""
+        );
+        let old = check(1..=1, Level::TEST_NEXT);
+        assert!(
+            old.contains("too old") && old.contains("version 1 of") && old.contains("version 2;"),
+            "{old}"
+        );
+        let new = check(2..=3, Level::FIRST);
+        assert!(
+            new.contains("too new") && new.contains("version 2 of") && new.contains("version 1;"),
+            "{new}"
+        );
+    }
 }

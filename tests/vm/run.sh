@@ -23,7 +23,6 @@ build_tests() {
     $test -p dray-e2e --test=e2e
 }
 
-[[ " ${tiers[*]} " != *" cluster "* ]] || tests/earlier/build.sh
 tests/vm/image/build.sh
 # All of the workspace, as for the other tests: what is built for those is not built again.
 cargo build --locked --workspace --all-targets

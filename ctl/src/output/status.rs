@@ -66,7 +66,7 @@ impl<'a> StatusView<'a> {
             version: &status.version,
             cluster_cidr: &status.cluster_cidr,
             index: status.index,
-            level: status.level.max(1),
+            level: status.level,
             schedulers: status.schedulers.iter().map(scheduler).collect(),
             agents: agents(nodes.unwrap_or_default()),
             nodes: nodes.map(|nodes| Counts::of(nodes, is_ready)),
@@ -119,7 +119,7 @@ fn scheduler(scheduler: &SchedulerStatus) -> SchedulerView<'_> {
         term: scheduler.term,
         applied: scheduler.applied,
         version: &scheduler.version,
-        level: scheduler.level.max(1),
+        level: scheduler.level,
     }
 }
 

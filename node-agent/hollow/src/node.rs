@@ -94,8 +94,8 @@ fn hello(name: &str, number: u32) -> wire::Hello {
             agent_version: env!("CARGO_PKG_VERSION").into(),
             ..wire::Capabilities::default()
         }),
-        // It reaches nobody, so it needs no place.
-        protocol: u32::MAX,
+        protocol: dray_proto::version::newest(dray_proto::version::AGENT_PROTOCOL),
+        oldest_protocol: dray_proto::version::AGENT_PROTOCOL,
         ..wire::Hello::default()
     }
 }

@@ -14,7 +14,7 @@ use container_runtime::boot_ms;
 use dray_model::VolumeDir;
 use dray_model::assignment::{Assignment, AssignmentDiff, CopyReport, ImageReport};
 use dray_model::ids::CheckpointName;
-use dray_proto::search::{Attached, Search};
+use dray_proto::search::{Attached, Search, SearchError};
 use dray_proto::v1::agent_message::Message as ToScheduler;
 use dray_proto::v1::scheduler_message::Message as FromScheduler;
 use dray_proto::v1::{AgentMessage, Heartbeat, Report, SchedulerMessage, TransferProgress, Welcome};
@@ -34,14 +34,22 @@ pub(crate) async fn keep(agent: Agent, news: News) {
     let machine = &agent.machine;
     let mut search =
         Search::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
+    let mut refusal = String::new();
     loop {
         match attach(&agent, &mut search, news.clone()).await {
             Ok(mut session) => {
+                refusal.clear();
                 let ended = session.run().await;
                 let ended = ended.err().unwrap_or_else(|| anyhow::anyhow!("closed"));
                 tracing::warn!("detached: {ended:#}");
             }
-            Err(error) => tracing::debug!("look for the leader: {error:#}"),
+            Err(error) => match error.downcast_ref().and_then(SearchError::version_refusal) {
+                Some(message) if message != refusal => {
+                    tracing::error!("the leader refuses this agent: {message}");
+                    refusal = message.into();
+                }
+                Some(_) | None => tracing::debug!("look for the leader: {error:#}"),
+            },
         }
         search.pause().await;
     }

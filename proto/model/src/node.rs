@@ -26,12 +26,9 @@ pub struct Node {
     pub cordoned: bool,
     /// Whether an operator wants its tasks moved away.
     pub draining: bool,
-    /// Since when, in Unix milliseconds. Zero: before anybody noted that.
+    /// Since when, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub draining_since_ms: u64,
-    /// The log's entry by which it joined, as long as some other node may not have been told of it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub joining: Option<u64>,
     /// Whether an operator says that its machine is off for good: it is forgotten once it is lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,

@@ -1,9 +1,6 @@
 //! What a workload runs, and how. [`crate::validate`] checks the values.
 //!
-//! The schedulers' log and snapshots hold these types as JSON. So no field and no value may ever get another name here, and
-//! a new field needs a default, because older logs don't have it. A field that this version doesn't know is ignored;
-//! `scheduler/core/src/level.rs` explains when a newer version may write one. The names that users write are in
-//! `ctl/src/manifest`.
+//! The schedulers' log and snapshots hold these types as JSON. The names that users write are in `ctl/src/manifest`.
 
 use crate::duration;
 use crate::health::{Health, Probe};
@@ -196,6 +193,11 @@ pub struct Template {
 }
 
 impl Template {
+    /// Whether tasks of this template can keep running under another one: only limits and policies differ, or nothing.
+    pub fn goes_on_as(&self, new: &Template) -> bool {
+        self.adjusted(new) == *new
+    }
+
     /// The time between the stop signal and SIGKILL if the user doesn't choose one.
     pub fn default_stop_grace() -> Duration {
         Duration::from_secs(10)
@@ -360,13 +362,6 @@ impl VolumeMount {
 
     fn is_default_copy_every(every: &Duration) -> bool {
         *every == VolumeMount::default_copy_every()
-    }
-
-    /// Whether it says nothing but a name and a path. Earlier versions don't know more.
-    pub fn is_plain(&self) -> bool {
-        VolumeMount::is_default_size(&self.size)
-            && VolumeMount::is_default_copies(&self.copies)
-            && VolumeMount::is_default_copy_every(&self.copy_every)
     }
 }
 

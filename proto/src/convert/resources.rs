@@ -190,7 +190,8 @@ impl From<(NodeName, About)> for wire::Hello {
             peer_address: about.peer_address.to_string(),
             underlay_ip: about.underlay_ip.to_string(),
             capabilities: Some(about.capabilities.into()),
-            protocol: crate::AGENT_PROTOCOL,
+            protocol: crate::version::newest(crate::version::AGENT_PROTOCOL),
+            oldest_protocol: crate::version::AGENT_PROTOCOL,
         }
     }
 }

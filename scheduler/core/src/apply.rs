@@ -49,7 +49,7 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     };
     state.set_user(None);
     let changes = state.take_changes();
-    let concerned = state.take_concerned(&changes);
+    let concerned = state.take_concerned();
     Outcome { result, changes, concerned }
 }
 
@@ -147,8 +147,8 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::RegisterNode { name, about } => nodes::register(state, name, about),
         Op::DeleteNode { node, force } => departure::delete(state, node, *force),
         Op::RemoveNode { node } => departure::remove(state, node),
-        Op::IntroduceNode { node, joining } => nodes::introduce(state, node, *joining),
         Op::RaiseLevel { to } => levels::raise(state, *to),
+        Op::TestNextLevel => Ok(Reply::Done),
         Op::ChooseCouncil { members } => levels::choose_council(state, members),
         Op::SettleCouncil { since } => levels::settle_council(state, *since),
         Op::Steps { steps } => Ok(apply_steps(state, steps)),
@@ -215,7 +215,6 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::RemoveTask { task } => tasks::remove(state, task),
         // The replica compares; the state has nothing to do with it.
         Op::Compare { .. } => Ok(Reply::Done),
-        Op::Explain { task, message } => tasks::explain(state, task, message),
     }
 }
 

@@ -14,7 +14,6 @@ mod checkpoints;
 
 pub use checkpoints::Duties;
 
-use crate::level::Level;
 use crate::state::State;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, ImageAssignment, MigrationAssignment, PeerNode, TaskAssignment,
@@ -52,15 +51,10 @@ pub fn assignment_with(state: &State, node: &NodeName, duties: &Duties) -> Assig
 }
 
 /// What to tell a node that was `sent` something else; nothing if nothing has changed for it. A council is news even for
-/// a node that is to ask the same nodes as before: the leader waits until all nodes have said that they know it. At the
-/// first level the same holds for a node that joined.
+/// a node that is to ask the same nodes as before: the leader waits until all nodes have said that they know it.
 pub fn news(state: &State, sent: &Assignment, next: &Assignment) -> Option<AssignmentDiff> {
     let diff = sent.diff(next);
-    let has_joined = |node: &Node| node.joining.is_some_and(|joining| joining > sent.generation);
-    let must_know = match state.level() < Level::COUNCIL {
-        true => state.nodes().values().any(has_joined),
-        false => state.councils().since() > sent.generation,
-    };
+    let must_know = state.councils().since() > sent.generation;
     (!diff.is_empty() || must_know).then_some(diff)
 }
 
@@ -221,33 +215,26 @@ fn freeze(state: &State, migration: &Migration) -> Freeze {
     if ready { Freeze::Now } else { Freeze::Wait }
 }
 
-/// Where frames for tasks elsewhere go. At the first level that is told of all tasks; later of those that move to or from
-/// here, and the node asks for any other when somebody here wants to reach it.
+/// Where frames go for the tasks that move to or from here. The node asks for any other task
+/// when somebody here wants to reach it.
 fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
     let elsewhere = |task: &Task| {
         let owner = task.node.as_ref().filter(|owner| *owner != here)?;
         Some((task.ip, state.node(owner)?.about.underlay_ip))
     };
-    if state.level() < Level::COUNCIL {
-        let live = state.tasks().values().filter(|task| task.observed.phase != TaskPhase::Stopped);
-        return live.filter_map(elsewhere).collect();
-    }
     let moving = state.migrations().values().filter(|migration| side(migration, here).is_some());
     moving.filter_map(|migration| elsewhere(state.task(&migration.task)?)).collect()
 }
 
-/// The nodes that are asked when there is no leader: the council, or all at the first level.
+/// The nodes that are asked when there is no leader: the council.
 fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
     let peer = |node: &Node| PeerNode {
         peer_address: node.about.peer_address,
         underlay_ip: node.about.underlay_ip,
         overlay_ip: node.overlay_ip,
     };
-    let others: Vec<&Node> = match state.level() < Level::COUNCIL {
-        true => state.nodes().values().collect(),
-        false => state.councils().present().filter_map(|name| state.node(name)).collect(),
-    };
-    let others = others.into_iter().filter(|node| node.name != *here);
+    let members = state.councils().present().filter_map(|name| state.node(name));
+    let others = members.filter(|node| node.name != *here);
     others.map(|node| (node.name.clone(), peer(node))).collect()
 }
 

@@ -187,9 +187,7 @@ pub(crate) fn start<'a>(state: &'a State, task: &Task, workload: &Workload) -> S
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
         return match state.checkpoint(name) {
-            Some(chosen)
-                if template.is_some_and(|now| state.goes_on_as(&chosen.subject.spec.template, now)) =>
-            {
+            Some(chosen) if template.is_some_and(|now| chosen.subject.spec.template.goes_on_as(now)) => {
                 Start::From(chosen)
             }
             Some(_) => Start::Instead { why: format!("checkpoint {name} is of another template") },

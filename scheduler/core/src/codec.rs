@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 /// The version of the encoding. Grows with every change of the shape of what
 /// is encoded. A field that isn't written while it says nothing, and may be
 /// missing, is no such change.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 
 /// Bytes that aren't what they should be.
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +108,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
     decode::<Tables>("the state", bytes).map(State::from_tables)
 }
 
-/// What a [`fingerprint`] is of. Replicas compare only those of the same kind. Kind 2 was of all of a snapshot's bytes.
+/// What a [`fingerprint`] is of. Replicas compare only those of the same kind.
 pub const FINGERPRINT: u8 = 3;
 
 /// A number that is equal for states by which the same is decided; the words for people in them may differ.

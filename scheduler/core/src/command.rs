@@ -95,7 +95,7 @@ pub enum Op {
         name: WorkloadName,
         /// Only if this is still the workload's etag.
         etag: Option<String>,
-        /// Whether its volumes go with it. Not written if they don't, as before there were any.
+        /// Whether its volumes go with it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         volumes: bool,
     },
@@ -166,22 +166,17 @@ pub enum Op {
         reason: String,
         /// Without a target: where each goes; empty if not all could. Who
         /// proposes this decides it, so that all replicas agree, whatever their
-        /// version. `None`, as before there was this: each replica decides.
+        /// version. `None` until the proposer has decided.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         chosen: Option<BTreeMap<TaskId, NodeName>>,
-    },
-    /// Notes that all other nodes have been told of one that joined.
-    IntroduceNode {
-        /// The node.
-        node: NodeName,
-        /// The entry by which it joined.
-        joining: u64,
     },
     /// Has all replicas go by the rules of the next level.
     RaiseLevel {
         /// The next level.
         to: Level,
     },
+    /// Changes nothing, and needs [`Level::TEST_NEXT`]. It stands for an entry that a later release adds.
+    TestNextLevel,
     /// Chooses the nodes that answer for all when there is no leader.
     ChooseCouncil {
         /// Its members.
@@ -338,8 +333,7 @@ pub enum Op {
         migrations: Vec<MigrationReport>,
         /// Its images that changed.
         images: Vec<ImageReport>,
-        /// Its checkpoints that changed. Not written if there are none, as
-        /// before there were any.
+        /// Its checkpoints that changed.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         checkpoints: Vec<CheckpointReport>,
         /// Whether it has no file of any other checkpoint.
@@ -428,13 +422,6 @@ pub enum Op {
     RemoveTask {
         /// The task.
         task: TaskId,
-    },
-    /// Says why a task isn't placed.
-    Explain {
-        /// The task.
-        task: TaskId,
-        /// Why, for people.
-        message: String,
     },
     /// Has every replica compare its snapshot with the leader's: one that
     /// differs stops. Proposed by [`crate::Replica`] itself.

@@ -58,10 +58,6 @@ impl Councils {
         known.filter(|since| self.by_entry.keys().next() != Some(since))
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.by_entry.is_empty()
-    }
-
     pub(crate) fn is_full(&self) -> bool {
         self.by_entry.len() > KEPT
     }
@@ -126,7 +122,6 @@ mod tests {
     #[test]
     fn small_clusters_are_their_own_council_and_large_ones_choose() {
         let mut state = testing::cluster(3);
-        testing::raise(&mut state);
         assert_eq!(better(&state), None, "all three");
         for number in 4..=40 {
             testing::join(&mut state, number);

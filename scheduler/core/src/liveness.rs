@@ -31,13 +31,9 @@
 //! half of a council of which the silent node is no member.
 //!
 //! A node whose machine is off for good, as the user said who deleted it, is in touch with nobody: it never counts.
-//!
-//! At the first level there are no councils. Which nodes a silent one knows is known but for those that joined lately: until
-//! all others have been told of one ([`Op::IntroduceNode`]), it counts if it is silent, and doesn't if it is heard.
 
 use crate::command::Op;
 use crate::council;
-use crate::level::Level;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::{Liveness, Node};
@@ -138,7 +134,7 @@ impl Tracker {
         }
     }
 
-    /// The commands that declare nodes lost as of now, and others known to all.
+    /// The commands that declare nodes lost as of now, and that change the council.
     /// Repeated until the state says so, in case a proposal was dropped.
     pub fn verdicts(&mut self, state: &State, now_ms: u64) -> Vec<Op> {
         let mut verdicts = Vec::new();
@@ -150,10 +146,7 @@ impl Tracker {
                 verdicts.push(Op::LoseNode { node: node.name.clone(), session: session.number });
             }
         }
-        match state.level() < Level::COUNCIL {
-            true => verdicts.extend(state.nodes().values().filter_map(|node| self.introduce(state, node))),
-            false => verdicts.extend(self.settle(state).or_else(|| choose(state))),
-        }
+        verdicts.extend(self.settle(state).or_else(|| choose(state)));
         verdicts
     }
 
@@ -171,8 +164,7 @@ impl Tracker {
     /// Whether a session is lost; if it is, it stays so.
     fn judge(&mut self, state: &State, node: &Node, session: Session, seats: &[Seats], now_ms: u64) -> bool {
         let silent = now_ms.saturating_sub(session.heard_ms) >= self.timing.loss_ms;
-        let lost =
-            session.lost || (silent && (node.deleting || self.hears_enough(state, node, seats, now_ms)));
+        let lost = session.lost || (silent && (node.deleting || self.hears_enough(state, node, seats)));
         // The state may not hold a session yet that has just begun.
         let lost = lost && state.session(&node.name) == Some(session.number);
         if lost && let Some(session) = self.sessions.get_mut(&node.name) {
@@ -183,10 +175,7 @@ impl Tracker {
 
     /// Whether a silent node can't renew its leases by itself: among those that it would ask there is one that this leader
     /// is in touch with.
-    fn hears_enough(&self, state: &State, silent: &Node, seats: &[Seats], now_ms: u64) -> bool {
-        if state.level() < Level::COUNCIL {
-            return self.hears_half_of_all(state, silent, now_ms);
-        }
+    fn hears_enough(&self, state: &State, silent: &Node, seats: &[Seats]) -> bool {
         let told = self.sessions.get(&silent.name).map_or(0, |session| session.told);
         let known = state.councils().known_at(told).count();
         let later = state.councils().known_at(told).zip(&seats[seats.len() - known..]);
@@ -202,20 +191,6 @@ impl Tracker {
         let known = council.iter().filter(is_on).count();
         let heard = council.iter().filter(is_on).filter(|name| self.is_steady(name, now_ms)).count();
         Seats { known, heard }
-    }
-
-    /// Whether this leader is in touch with at least half of the nodes that a
-    /// silent one may know.
-    fn hears_half_of_all(&self, state: &State, silent: &Node, now_ms: u64) -> bool {
-        let (mut heard, mut known) = (0, 0);
-        for node in state.nodes().values().filter(|node| !node.deleting) {
-            match (node.joining.is_none() || node.name == silent.name, self.is_steady(&node.name, now_ms)) {
-                (true, true) => (heard, known) = (heard + 1, known + 1),
-                (true | false, false) => known += 1,
-                (false, true) => {}
-            }
-        }
-        2 * heard >= known
     }
 
     /// Whether this leader is, and has been for longer than a lease, in touch
@@ -237,18 +212,6 @@ impl Tracker {
         let told = live.map(|node| self.sessions.get(&node.name).map_or(0, |session| session.told));
         let since = state.councils().settled_at(told.min().unwrap_or(u64::MAX))?;
         Some(Op::SettleCouncil { since })
-    }
-
-    /// A node that joined, once all others have been told of it. One that is
-    /// lost is told before it runs anything again.
-    fn introduce(&self, state: &State, node: &Node) -> Option<Op> {
-        let joining = node.joining?;
-        let told = |other: &Node| {
-            let told = self.sessions.get(&other.name).is_some_and(|session| session.told >= joining);
-            told || other.name == node.name || other.liveness == Liveness::Lost || other.deleting
-        };
-        let all = state.nodes().values().all(told);
-        all.then(|| Op::IntroduceNode { node: node.name.clone(), joining })
     }
 
     /// The nodes that should be heard from, and aren't.
@@ -274,7 +237,7 @@ impl Tracker {
             })
         };
         let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-        ready.filter(|_| state.level() >= Level::AUDIT).filter_map(news).collect()
+        ready.filter_map(news).collect()
     }
 
     /// How long ago this leader heard from a node, if it did.
@@ -375,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_silent_node_knows_of_those_that_joined_lately_is_open() {
+    fn nodes_outside_the_council_do_not_count() {
         let mut bench = Bench::new(2, 0);
         for number in [3, 4] {
             let (name, about) =
@@ -389,27 +352,7 @@ mod tests {
         assert!(bench.lost(30_000).is_empty(), "the first two may know only each other");
         bench.registers("node-2", 30_000);
         bench.beats_on("node-2", 31_000, 60_000);
-        assert!(bench.lost(60_000).is_empty(), "node-3 and node-4 have been silent since, and may be known");
-        ["node-3", "node-4"].iter().for_each(|node| bench.beats_on(node, 60_000, 90_000));
-        bench.beats_on("node-2", 61_000, 90_000);
-        assert_eq!(bench.lost(90_000), ["node-1"]);
-    }
-
-    #[test]
-    fn a_node_is_introduced_once_all_others_have_been_told() {
-        let mut bench = Bench::new(2, 0);
-        let (name, about): (NodeName, _) = ("node-3".parse().unwrap(), Box::new(testing::about(3, 1024)));
-        testing::run(&mut bench.state, Op::RegisterNode { name: name.clone(), about }).unwrap();
-        let joining = bench.state.applied();
-        ["node-1", "node-2", "node-3"].iter().for_each(|node| bench.registers(node, 0));
-        bench.beats("node-1", 1_000);
-        assert!(bench.tracker.verdicts(&bench.state, 1_000).is_empty(), "node-2 wasn't told");
-        bench.beats("node-2", 1_000);
-        let introduced = Op::IntroduceNode { node: name.clone(), joining };
-        assert_eq!(bench.tracker.verdicts(&bench.state, 1_000), std::slice::from_ref(&introduced));
-        testing::run(&mut bench.state, introduced.clone()).unwrap();
-        assert!(bench.tracker.verdicts(&bench.state, 1_000).is_empty());
-        assert!(testing::run(&mut bench.state, introduced).is_err(), "once");
+        assert_eq!(bench.lost(60_000), ["node-1"], "a node outside the council needs more than half of it");
     }
 
     #[test]

@@ -50,8 +50,6 @@ use usage::Usage;
 /// What a snapshot holds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Tables {
-    /// Not written at the first level, whose schedulers don't know it.
-    #[serde(default = "Level::first", skip_serializing_if = "Level::is_first")]
     pub(crate) level: Level,
     pub(crate) applied: u64,
     pub(crate) clock_ms: u64,
@@ -67,20 +65,11 @@ pub struct Tables {
     pub(crate) sessions: BTreeMap<NodeName, u64>,
     pub(crate) migrations: Migrations,
     pub(crate) images: BTreeMap<String, Image>,
-    /// Not written if there are none, as before there were any.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) checkpoints: BTreeMap<CheckpointName, Checkpoint>,
-    /// There are none at the first level.
-    #[serde(default, skip_serializing_if = "Councils::is_empty")]
     pub(crate) councils: Councils,
-    /// There are none before their level.
-    #[serde(default, skip_serializing_if = "Volumes::is_empty")]
     pub(crate) volumes: Volumes,
-    /// The addresses of services. There are none before their level.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) service_addresses: Option<Addresses>,
-    /// Secrets of all kinds, by `KIND/NAME`. There are none before their level.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) service_addresses: Addresses,
+    /// Secrets of all kinds, by `KIND/NAME`.
     pub(crate) secrets: BTreeMap<String, Secret>,
     pub(crate) events: Events,
     pub(crate) requests: Requests,
@@ -120,7 +109,7 @@ impl State {
             checkpoints: BTreeMap::new(),
             councils: Councils::default(),
             volumes: Volumes::default(),
-            service_addresses: None,
+            service_addresses: Addresses::new(cidr.services()),
             secrets: BTreeMap::new(),
             events: Events::default(),
             requests: Requests::default(),
@@ -159,7 +148,7 @@ impl State {
         self.tables.level
     }
 
-    /// The nodes that answer for all when there is no leader; none at the first level, where all do.
+    /// The nodes that answer for all when there is no leader.
     pub fn councils(&self) -> &Councils {
         &self.tables.councils
     }
@@ -238,8 +227,7 @@ impl State {
 
     /// Whether a task has ended for good: its container isn't started again, also if its node is lost.
     pub fn has_ended(&self, task: &Task) -> bool {
-        let ended = task.observed.phase == TaskPhase::Exited && task.restore.is_none();
-        ended && self.level() >= Level::VOLUMES
+        task.observed.phase == TaskPhase::Exited && task.restore.is_none()
     }
 
     /// Whether nothing more runs in a task's slot at this revision.

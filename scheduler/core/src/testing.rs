@@ -2,7 +2,6 @@
 
 use crate::apply::apply;
 use crate::command::{Command, Op};
-use crate::level::Level;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -34,14 +33,14 @@ pub(crate) fn run(state: &mut State, op: Op) -> Result<Reply, Refusal> {
     apply(state, index, &Command::new(now_ms, op)).result
 }
 
-/// A cluster of nodes `node-1` to `node-<n>` with 1 GiB each, which know each other. It is at the first level.
+/// A cluster of nodes `node-1` to `node-<n>` with 1 GiB each, all of which are in its council.
 pub(crate) fn cluster(nodes: u8) -> State {
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
-    for number in 1..=nodes {
-        join(&mut state, number);
-        let (node, joining) = (format!("node-{number}").parse().unwrap(), state.applied());
-        run(&mut state, Op::IntroduceNode { node, joining }).unwrap();
-    }
+    (1..=nodes).for_each(|number| join(&mut state, number));
+    let members = state.nodes().keys().cloned().collect();
+    run(&mut state, Op::ChooseCouncil { members }).unwrap();
+    let since = state.councils().since();
+    run(&mut state, Op::SettleCouncil { since }).unwrap();
     state
 }
 
@@ -49,12 +48,4 @@ pub(crate) fn cluster(nodes: u8) -> State {
 pub(crate) fn join(state: &mut State, number: u8) {
     let (name, about) = (format!("node-{number}").parse().unwrap(), Box::new(about(number, 1024)));
     run(state, Op::RegisterNode { name, about }).unwrap();
-}
-
-/// Raises the cluster to the latest level.
-pub(crate) fn raise(state: &mut State) {
-    while state.level() < Level::LATEST {
-        let to = state.level().next();
-        run(state, Op::RaiseLevel { to }).unwrap();
-    }
 }

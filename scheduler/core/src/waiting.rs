@@ -1,7 +1,6 @@
 //! Why a task waits. Computed from the state when somebody asks, and never written to the log: it changes with every node
 //! that comes, goes or fills up.
 
-use crate::level::Level;
 use crate::plan::why_waits;
 use crate::state::State;
 use dray_model::Task;
@@ -22,10 +21,9 @@ impl<'a> Reasons<'a> {
         Reasons { state, common: BTreeMap::new() }
     }
 
-    /// Why a task isn't running: what its node says, or why it has none. Empty if there is nothing to say. At the first level
-    /// the state has the reason.
+    /// Why a task isn't running: what its node says, or why it has none. Empty if there is nothing to say.
     pub fn of(&mut self, task: &'a Task) -> String {
-        if self.state.level() < Level::COUNCIL || !self.state.is_waiting(task) {
+        if !self.state.is_waiting(task) {
             return task.observed.message.clone();
         }
         let is_common = task.node.is_none() && task.restore.is_none() && task.suspended.is_none();

@@ -76,7 +76,7 @@ fn cordon(node: &str) -> Command {
 fn register(number: u8) -> Command {
     let about = serde_json::json!({
         "boot_id": "b", "labels": {}, "capacity": {"cpu_millis": 1, "memory_bytes": 1, "pids": 1},
-        "peer_address": "10.77.0.1:7002", "underlay_ip": "10.77.0.1",
+        "peer_address": format!("10.77.0.{number}:7002"), "underlay_ip": format!("10.77.0.{number}"),
         "capabilities": {
             "kernel": "", "criu": "4", "cgroup": "v2", "agent_version": "1", "cpus": 1,
             "engines": [], "cpu_features": {"flags": [], "xsave_bytes": 0},
@@ -267,6 +267,38 @@ fn a_replica_whose_state_differs_stops() {
     let op = Op::Compare { encoding: codec::FINGERPRINT, index, digest: 7 };
     trio.at(leader).propose(&Command::new(1, op)).unwrap();
     assert!(matches!(trio.settle(), Err(Fatal::Diverged { index: 20 })));
+}
+
+#[test]
+fn an_entry_of_the_next_level_waits_for_the_raise_and_an_old_scheduler_stops_at_it() {
+    let upgraded = |id| {
+        let config = Config { knows: Level::TEST_NEXT, ..config(id) };
+        (
+            id,
+            Replica::new(config, Recovered::default(), &slog::Logger::root(slog::Discard, slog::o!()))
+                .unwrap(),
+        )
+    };
+    let mut trio = Trio::new();
+    trio.replicas.extend([1, 2].map(upgraded));
+    trio.cut.insert(3);
+    let leader = trio.leader();
+    let new_entry = Command::new(1, Op::TestNextLevel);
+    let refused = trio.at(leader).propose(&new_entry).unwrap_err();
+    assert_eq!(refused.to_string(), "this needs level 2, and the cluster is at level 1");
+
+    trio.at(leader).propose(&Command::new(1, Op::RaiseLevel { to: Level::TEST_NEXT })).unwrap();
+    trio.settle().unwrap();
+    trio.at(leader).propose(&new_entry).unwrap();
+    trio.settle().unwrap();
+
+    trio.cut.clear();
+    let stopped = (0..10).find_map(|_| {
+        trio.at(leader).tick();
+        trio.settle().err()
+    });
+    let said = stopped.unwrap().to_string();
+    assert!(said.contains("is at level 2, and this scheduler knows levels up to 1"), "{said}");
 }
 
 #[test]

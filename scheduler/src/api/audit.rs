@@ -3,7 +3,7 @@
 use super::Api;
 use crate::auth::User;
 use dray_model::event::shorten;
-use scheduler_core::{Level, Op, State};
+use scheduler_core::Op;
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::codegen::{Service, http};
@@ -46,11 +46,9 @@ impl Api {
         reason: &str,
         mut message: String,
     ) -> Result<(), Status> {
-        if self.cluster.handle().view(State::level) >= Level::AUDIT {
-            shorten(&mut message, ACCESS_MESSAGE_BYTES_MAX);
-            let op = Op::NoteAccess { object, reason: reason.to_owned(), message };
-            self.cluster.propose(op, Some(self.cluster.new_request_id()), self.user.clone()).await?;
-        }
+        shorten(&mut message, ACCESS_MESSAGE_BYTES_MAX);
+        let op = Op::NoteAccess { object, reason: reason.to_owned(), message };
+        self.cluster.propose(op, Some(self.cluster.new_request_id()), self.user.clone()).await?;
         Ok(())
     }
 }

@@ -167,16 +167,13 @@ fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image])
     let names =
         if asked.reference.is_empty() { &asked.names[..] } else { std::slice::from_ref(&asked.reference) };
     let is_allowed = |image: &&wire::Image| match names {
-        // An earlier clusterctl sends no names.
-        [] if state.level() < scheduler_core::Level::AUDIT => true,
         [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
         names => names.iter().any(|name| normalised(name) == image.reference),
     };
     match images.iter().find(|image| !is_allowed(image)) {
-        Some(other) => Err(format!(
-            "the name {:?}, which wasn't asked for; name the image with --name, or upgrade clusterctl",
-            other.reference
-        )),
+        Some(other) => {
+            Err(format!("the name {:?}, which wasn't asked for; name the image with --name", other.reference))
+        }
         None => Ok(()),
     }
 }

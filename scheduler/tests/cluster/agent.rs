@@ -43,7 +43,8 @@ pub(crate) fn hello(name: &str) -> wire::Hello {
         peer_address: format!("127.0.1.{}:7100", number.unwrap_or_default()),
         underlay_ip: underlay(number.unwrap_or_default()).to_string(),
         capabilities: Some(wire::Capabilities { criu: "4.2.1".into(), ..Default::default() }),
-        protocol: dray_proto::AGENT_PROTOCOL,
+        protocol: dray_proto::version::AGENT_PROTOCOL,
+        oldest_protocol: dray_proto::version::AGENT_PROTOCOL,
         ..Default::default()
     }
 }

@@ -70,15 +70,6 @@ impl Home {
 }
 
 impl Cluster {
-    /// Notes which links the nodes have of their own, because agents of another version make others.
-    ///
-    /// # Errors
-    /// When a node has no network.
-    pub fn note_links(&mut self) -> Result<()> {
-        self.baseline = Baseline::of(self)?;
-        Ok(())
-    }
-
     /// Where each node sends packets: the tables of its bridge, of its tunnel, and of its neighbours.
     ///
     /// # Errors

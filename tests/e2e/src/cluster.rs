@@ -9,7 +9,8 @@ use crate::process;
 use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};
 use crate::wait;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use dray_local::{Layout, Member, Role};
+use dray_local::{Layout, Member};
+pub use dray_proto::version::SIMULATE_NEXT;
 use serde::de::DeserializeOwned;
 use std::fs::File;
 use std::io::Write;
@@ -38,8 +39,9 @@ pub struct Size {
 #[derive(Debug)]
 pub struct Cluster {
     layout: Layout,
-    /// The directory of the programs that start and command it.
-    programs: PathBuf,
+    clusterctl: PathBuf,
+    /// Whether daemons that start from now on simulate the next release.
+    simulates_next: bool,
     marks: Marks,
     pub(crate) baseline: Baseline,
     /// Held as long as the cluster runs.
@@ -52,20 +54,7 @@ pub struct Cluster {
 /// # Errors
 /// The body's, or what is not as it should be.
 pub fn with(name: &str, size: Size, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
-    run(name, size, &Means::built()?, body)
-}
-
-/// As [`with`], and the cluster begins with the programs of another directory.
-///
-/// # Errors
-/// As for [`with`].
-pub fn with_programs(
-    name: &str,
-    size: Size,
-    programs: &Path,
-    body: impl FnOnce(&mut Cluster) -> Result<()>,
-) -> Result<()> {
-    run(name, size, &Means { programs: programs.to_owned(), disk_mib: None }, body)
+    run(name, size, None, body)
 }
 
 /// As [`with`], and each node has a disk of its own, so large.
@@ -78,28 +67,18 @@ pub fn with_disks(
     disk_mib: u64,
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    run(name, size, &Means { disk_mib: Some(disk_mib), ..Means::built()? }, body)
+    run(name, size, Some(disk_mib), body)
 }
 
-/// What a cluster is made with.
-struct Means {
-    /// The directory of its programs.
-    programs: PathBuf,
-    /// How large a disk of its own each node has, if it has one.
+fn run(
+    name: &str,
+    size: Size,
     disk_mib: Option<u64>,
-}
-
-impl Means {
-    /// The programs that were built together with this one.
-    fn built() -> Result<Means> {
-        Ok(Means { programs: built_programs()?, disk_mib: None })
-    }
-}
-
-fn run(name: &str, size: Size, means: &Means, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+    body: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
     let lock = lock(name)?;
     let before = Machine::look();
-    let mut cluster = Cluster::start(name, size, means, lock)?;
+    let mut cluster = Cluster::start(name, size, disk_mib, lock)?;
     let result = body(&mut cluster).and_then(|()| cluster.audit().context("after the test"));
     if let Err(error) = &result {
         // First: a report may be cut short.
@@ -150,14 +129,15 @@ pub fn built_programs() -> Result<PathBuf> {
 
 impl Cluster {
     /// Starts one in a directory of its own, and waits until all its nodes are ready.
-    fn start(name: &str, size: Size, means: &Means, lock: File) -> Result<Cluster> {
+    fn start(name: &str, size: Size, disk_mib: Option<u64>, lock: File) -> Result<Cluster> {
         // All names follow from the path without links.
         let dir = home().canonicalize()?.join(name);
         let layout = Layout { dir, schedulers: size.schedulers, nodes: size.nodes };
         let failpoints = layout.dir.join("failpoints");
         let mut cluster = Cluster {
             layout,
-            programs: means.programs.clone(),
+            clusterctl: program("clusterctl")?,
+            simulates_next: false,
             marks: Marks::default(),
             baseline: Baseline::default(),
             _lock: lock,
@@ -165,7 +145,7 @@ impl Cluster {
         // Left by a run that was killed.
         cluster.down()?;
         std::fs::create_dir_all(failpoints)?;
-        if let Some(mib) = means.disk_mib {
+        if let Some(mib) = disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
         }
         cluster.up().inspect_err(|_| cluster.tell_story())?;
@@ -308,7 +288,8 @@ impl Cluster {
     /// # Errors
     /// When it wasn't built.
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
-        let mut command = Command::new(self.programs.join("clusterctl"));
+        let mut command = Command::new(&self.clusterctl);
+        command.envs(self.simulates_next.then_some(SIMULATE_NEXT));
         command
             .args(arguments)
             .env("DRAY_LOCAL_DIR", self.dir())
@@ -472,34 +453,6 @@ impl Cluster {
         wait::settled(&format!("{node} to run again"), SOON, || self.pid(node).map(drop))
     }
 
-    /// Begins anew by the rules of an earlier level. They count until the schedulers are started again.
-    ///
-    /// # Errors
-    /// When a daemon doesn't run, or doesn't start.
-    pub fn begin_at_level(&self, level: u32) -> Result<()> {
-        let daemons = self.daemon_names();
-        for name in &daemons {
-            self.kill(name)?;
-            let member = self.member(name)?;
-            let data = self.layout.data_dir(member);
-            if member.role == Role::Scheduler {
-                std::fs::remove_dir_all(&data)?;
-                std::fs::create_dir(&data)?;
-                let config = self.layout.config(member);
-                let text = std::fs::read_to_string(&config)?;
-                std::fs::write(&config, format!("level_max = {level}\n{text}"))?;
-            } else {
-                // Its place in the cluster that is no more.
-                std::fs::remove_dir_all(data.join("ledger"))?;
-            }
-        }
-        for name in &daemons {
-            self.ctl(&["local", "start", name])?;
-        }
-        // Writes the configuration anew, without the level.
-        self.up()
-    }
-
     /// The process of a scheduler or an agent.
     ///
     /// # Errors
@@ -512,12 +465,12 @@ impl Cluster {
         }
     }
 
-    /// Uses `clusterctl` of another directory from now on. What it starts are the programs beside it.
-    pub fn use_programs(&mut self, programs: &Path) {
-        programs.clone_into(&mut self.programs);
+    /// Chooses whether the daemons that start from now on simulate the next release of Dray.
+    pub fn simulate_next_release(&mut self, simulates: bool) {
+        self.simulates_next = simulates;
     }
 
-    /// Ends a scheduler or an agent as systemd does, and starts it again with the present programs.
+    /// Ends a scheduler or an agent as systemd does, and starts it again.
     ///
     /// # Errors
     /// When it doesn't run, or doesn't start.

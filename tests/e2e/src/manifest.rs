@@ -107,7 +107,7 @@ spec:
     )
 }
 
-/// The same workload, whose updates don't wait for `minReady`. Clusters of earlier levels don't know that.
+/// The same workload, whose updates don't wait for `minReady`.
 #[must_use]
 pub fn hurried(manifest: &str) -> String {
     format!("{manifest}  update: {{ minReady: 0s }}\n")

@@ -28,8 +28,7 @@ pub struct Task {
     pub desired: String,
     /// `running`, `backOff`, ...
     pub phase: String,
-    /// Whether it runs and can serve. Unknown to earlier versions.
-    #[serde(default)]
+    /// Whether it runs and can serve.
     pub ready: bool,
     /// Why it doesn't run, or can't serve.
     #[serde(default)]

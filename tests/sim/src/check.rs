@@ -313,10 +313,6 @@ impl Checker {
                 Err(Broken::VolumeLost { volume: volume.id.clone(), node: volume.node.clone(), what })
             };
             let Some(written) = node.volumes.get(&volume.dir) else {
-                // The node may not have heard yet that the log knows it.
-                if node.has_early_volume(&volume.id.task) {
-                    continue;
-                }
                 return lost("doesn't have it".into());
             };
             let identity = (volume.id.task.clone(), volume.created_ms);
@@ -575,7 +571,7 @@ pub fn restless(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Nod
 }
 
 fn restless_state(state: &State) -> Option<String> {
-    if state.level() < Level::LATEST {
+    if state.level() < Level::TEST_NEXT {
         return Some(format!("the cluster is at level {}", state.level()));
     }
     let lost = state.nodes().values().find(|node| node.liveness == Liveness::Lost);

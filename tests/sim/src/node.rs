@@ -206,8 +206,6 @@ pub struct Node {
     pub kept: BTreeMap<CheckpointName, Saved>,
     /// What is in the volumes on its disk.
     pub volumes: BTreeMap<VolumeDir, Written>,
-    /// Volumes of instances that began before the cluster's level knew volumes.
-    early: BTreeMap<InstanceId, Written>,
     /// How many runs began here.
     lives: u64,
     /// Instances that ended by themselves here.
@@ -259,7 +257,6 @@ impl Node {
             kernel: Kernel::default(),
             kept: BTreeMap::new(),
             volumes: BTreeMap::new(),
-            early: BTreeMap::new(),
             lives: 0,
             fell: BTreeSet::new(),
             sessions: 0,
@@ -436,7 +433,6 @@ impl Node {
         self.write_ledger(fabric);
         self.agent.is_current = true;
         self.drop_others(fabric);
-        self.hand_over();
         self.act(fabric);
     }
 

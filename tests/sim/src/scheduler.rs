@@ -152,7 +152,7 @@ impl Scheduler {
             clock,
             set_ms: 0,
             leads_by: scheduler_core::Clock::default(),
-            knows: Level::LATEST,
+            knows: Level::TEST_NEXT,
             timing,
             planning,
             replica: None,
@@ -224,7 +224,7 @@ impl Scheduler {
     fn install(&self, fabric: &mut Fabric) -> Level {
         let first = self.state().is_none_or(|state| state.level() == Level::FIRST);
         match fabric.dice.range(0..10) {
-            0..=4 => Level::LATEST,
+            0..=4 => Level::TEST_NEXT,
             5 | 6 if first => Level::FIRST,
             _ => self.knows,
         }
@@ -233,12 +233,12 @@ impl Scheduler {
     /// The latest version is installed, and begins.
     pub fn upgrade(&mut self, fabric: &mut Fabric) {
         self.crash(Some(100), fabric);
-        self.knows = Level::LATEST;
+        self.knows = Level::TEST_NEXT;
     }
 
     /// Raises the level, if this scheduler leads.
     pub fn raise_level(&mut self, fabric: &mut Fabric) {
-        let next = self.state().map(|state| state.level().next()).filter(|next| *next <= Level::LATEST);
+        let next = self.state().map(|state| state.level().next()).filter(|next| *next <= Level::TEST_NEXT);
         if let Some(to) = next.filter(|_| self.leads()) {
             self.propose(Op::RaiseLevel { to }, Proposer::Nobody, fabric);
         }

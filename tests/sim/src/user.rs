@@ -360,7 +360,6 @@ fn job(version: u64) -> Op {
 /// Who is to come back from a checkpoint has some.
 fn spec(replicas: u32, version: u64, loss: &str) -> WorkloadSpec {
     let policy = (loss == "restore").then(|| serde_json::json!({"every": "5s", "keep": 2}));
-    // Only a cluster at the latest level takes a policy that isn't the default.
     let update = match version % 2 {
         0 => serde_json::json!({}),
         _ => serde_json::json!({"minReady": "2s", "deadline": "30s"}),

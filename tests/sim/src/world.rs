@@ -172,7 +172,7 @@ impl World {
         self.fabric.mend();
         self.fabric.traps.disarm();
         self.user.quiet = true;
-        let older = self.schedulers.values_mut().filter(|scheduler| scheduler.knows < Level::LATEST);
+        let older = self.schedulers.values_mut().filter(|scheduler| scheduler.knows < Level::TEST_NEXT);
         older.for_each(|scheduler| scheduler.upgrade(&mut self.fabric));
     }
 

@@ -2,7 +2,7 @@
 
 use crate::guest::Guest;
 use crate::machine::{Kernel, Machine, Place};
-use crate::payload::{EARLIER, MOUNT};
+use crate::payload::MOUNT;
 use crate::power;
 use crate::wire;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -100,7 +100,7 @@ impl Cluster {
         self.machines.iter().try_for_each(prepare)
     }
 
-    /// Installs the earlier version of Dray on all machines at once.
+    /// Installs Dray on all machines at once.
     ///
     /// # Errors
     /// With what the installation said, when it fails.
@@ -141,7 +141,7 @@ impl Cluster {
         // The only thing here that an administrator wouldn't do: the agents can be held up at a known place.
         let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={}\n", power::SWITCHES);
         guest.put("/etc/systemd/system/dray-node-agent.service.d/failpoints.conf", switches.as_bytes())?;
-        guest.run(&format!("{EARLIER}/deploy/install.sh --from {EARLIER}/bin"), PATIENT)?;
+        guest.run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin"), PATIENT)?;
         Ok(())
     }
 

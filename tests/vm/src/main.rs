@@ -141,7 +141,6 @@ fn prepare(size: Size, repository: &Path, tests: Option<&Path>, run: &Path) -> R
         repository: repository.to_owned(),
         programs: programs.clone(),
         criu: "/opt/dray/criu".into(),
-        earlier: repository.join("target/earlier"),
         tests: tests.clone(),
     };
     payload::make(&contents, &place.payload)?;

@@ -10,8 +10,6 @@ use std::process::Command;
 
 /// Where the machines see it.
 pub const MOUNT: &str = "/mnt/dray";
-/// Where the machines see the earlier version that a cluster begins with.
-pub const EARLIER: &str = "/mnt/dray/earlier";
 
 /// What `deploy/install.sh` installs.
 const INSTALLED: [&str; 3] = ["dray-scheduler", "dray-node-agent", "clusterctl"];
@@ -27,8 +25,6 @@ pub struct Contents {
     pub programs: PathBuf,
     /// A CRIU that works here, with its libraries; the machines have no network to fetch one.
     pub criu: PathBuf,
-    /// An earlier version, as `tests/earlier/build.sh` builds it: `bin` and `deploy`.
-    pub earlier: PathBuf,
     /// Tests to be run in a machine.
     pub tests: Vec<Test>,
 }
@@ -104,13 +100,6 @@ pub fn make(contents: &Contents, image: &Path) -> Result<()> {
     }
     for file in FILES {
         copy_tree(&contents.repository.join(file), &at(file))?;
-    }
-    if contents.earlier.exists() {
-        fs::create_dir_all(at("earlier/bin"))?;
-        copy_tree(&contents.earlier.join("deploy"), &at("earlier/deploy"))?;
-        for program in INSTALLED {
-            copy_program(&contents.earlier.join("bin").join(program), &at("earlier/bin").join(program))?;
-        }
     }
     copy_tree(&contents.repository.join("target/images"), &at("images"))?;
     copy_tree(&contents.criu, &at("criu"))?;

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, PATIENT, SOON};
 use crate::counter::Counter;
-use crate::payload::{EARLIER, MOUNT, Test};
+use crate::payload::{MOUNT, Test};
 use crate::{crossing, kernel, power, upgrade};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::Tally;
@@ -30,13 +30,13 @@ pub struct Step {
     pub run: fn(&mut Lab) -> Result<String>,
 }
 
-/// Those that need a cluster of whole machines. It begins with an earlier version, and is upgraded. Machine 3 is the one that loses its power, and comes back with the later
+/// Those that need a cluster of whole machines. It is upgraded to a simulated next release. Machine 3 is the one that loses its power, and comes back with the later
 /// kernel the first time.
 pub const STEPS: [Step; 11] = [
     Step { name: kernel::KIND, run: kernel::is_another_machine },
     Step { name: "deploy/install.sh makes a cluster of three machines", run: installs },
     Step { name: "an image is imported and Redis runs", run: starts },
-    Step { name: "an earlier version is upgraded machine by machine under a client", run: upgrade::upgrades },
+    Step { name: "the cluster is upgraded machine by machine under a client", run: upgrade::upgrades },
     Step { name: "Redis moves there and back under a client, by soft-dirty bits", run: moves },
     Step { name: "an agent is started again under a running container", run: agent_restarts },
     Step { name: "a drained node is empty", run: drains },
@@ -60,7 +60,7 @@ fn installs(lab: &mut Lab) -> Result<String> {
     let user = guest.run("ps -o user= -C dray-scheduler", SOON)?;
     ensure!(user.trim() != "root" && !user.trim().is_empty(), "the scheduler runs as {user}");
     guest
-        .run(&format!("{EARLIER}/deploy/install.sh --from {EARLIER}/bin --no-setup"), PATIENT)
+        .run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup"), PATIENT)
         .context("again")?;
     lab.cluster.await_nodes(3)?;
     Ok(String::from("schedulers without privileges, keys for root alone"))

@@ -1,4 +1,4 @@
-//! The machines have an earlier version of Dray. One after the other gets the present one, as `docs/install.md` says, while
+//! One machine after the other is upgraded to a simulated next release of Dray, as `docs/install.md` says, while
 //! a client talks to a task that moves between old and new agents.
 
 use crate::cluster::{Cluster, PATIENT};
@@ -18,6 +18,13 @@ pub(crate) fn upgrades(lab: &mut Lab) -> Result<String> {
     let counter = Counter::start(cluster.guest(3)?, service(task.ip))?;
     let mut moves = Vec::new();
     for (machine, way) in (1..).zip(WAYS) {
+        let (name, value) = dray_e2e::cluster::SIMULATE_NEXT;
+        for service in ["dray-scheduler", "dray-node-agent"] {
+            let drop_in = format!("/etc/systemd/system/{service}.service.d/next-release.conf");
+            cluster
+                .guest(machine)?
+                .put(&drop_in, format!("[Service]\nEnvironment={name}={value}\n").as_bytes())?;
+        }
         let install = format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup");
         cluster.guest(machine)?.run(&install, PATIENT)?;
         cluster.await_nodes(3)?;
@@ -43,13 +50,12 @@ fn go(cluster: &Cluster, target: &str) -> Result<Option<String>> {
     Ok(Some(figures(&migration)))
 }
 
-/// The cluster goes by the present version's rules once all machines have it.
+/// The cluster goes by the next release's rules once all machines have it.
 fn await_level(cluster: &Cluster) -> Result<()> {
     wait::settled("the cluster's level to rise", PATIENT, || {
         let status = cluster.ctl("cluster status -o json")?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
-        // What its schedulers know is the highest.
-        ensure!(status["level"] == status["schedulers"][0]["level"], "{status}");
+        ensure!(status["level"] == 2, "{status}");
         Ok(())
     })
 }

@@ -419,7 +419,7 @@ fn check_place(state: &State, name: &CheckpointName, subject: &Subject) -> Resul
         return Err(no_place(format!("workload {workload} has no such task; scale it up")));
     }
     let now = state.template(workload, found.revision);
-    if now.is_some_and(|now| state.goes_on_as(&subject.spec.template, now)) {
+    if now.is_some_and(|now| subject.spec.template.goes_on_as(now)) {
         return Ok(());
     }
     let (now, then) = (now.map(|now| &now.container().image), &subject.spec.template.container().image);

@@ -8,7 +8,6 @@ use dray_model::assignment::ImageReport;
 use dray_model::event::Level;
 use dray_model::ids::NodeName;
 use dray_model::image::{self, Image};
-use std::collections::BTreeSet;
 
 /// An import decides what a name leads to.
 pub(super) fn import(
@@ -61,17 +60,8 @@ fn retire(state: &mut State, reference: &str) {
 
 /// Notes who has an image.
 pub(super) fn hold(state: &mut State, node: &NodeName, report: &ImageReport) {
-    let Some(key) = key(state, report) else { return };
-    if state.images().contains_key(&key) {
+    if let Some(key) = key(state, report) {
         state.set_holder(&key, node, !report.removed);
-    } else if !report.removed {
-        state.put_image(Image {
-            reference: key,
-            digest: report.digest.clone(),
-            size_bytes: report.size_bytes,
-            holders: BTreeSet::from([node.clone()]),
-            imported_ms: state.clock_ms(),
-        });
     }
 }
 
@@ -95,14 +85,9 @@ pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     }
 }
 
-/// What the cluster calls an image that a node reports. Only a user's import says what a name leads to. Before
-/// [`crate::Level::AUDIT`], the first report of a name did, too.
+/// What the cluster calls an image that a node reports. Only a user's import says what a name leads to.
 pub(super) fn key(state: &State, report: &ImageReport) -> Option<String> {
-    if let Some(known) = state.image(&image::pinned(&report.reference, &report.digest)) {
-        return Some(known.reference.clone());
-    }
-    let is_taken = state.images().contains_key(&report.reference);
-    (!is_taken && state.level() < crate::Level::AUDIT).then(|| report.reference.clone())
+    state.image(&image::pinned(&report.reference, &report.digest)).map(|known| known.reference.clone())
 }
 
 fn note(state: &mut State, reference: &str, reason: &str, message: String) {

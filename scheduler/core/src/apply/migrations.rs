@@ -65,8 +65,7 @@ fn request(
     let unknown = || Refusal::UnknownTask { task: task.clone() };
     let epoch = state.task(task).ok_or_else(unknown)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", way.source, way.target);
-    let user = state.user().filter(|_| state.level() >= crate::Level::AUDIT);
-    let reason = user.map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
+    let reason = state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.grants_mut().promise(task, epoch.next());
     state.put_migration(Migration {
         id,

@@ -1,6 +1,5 @@
 //! Addresses of services, and the ports of nodes that lead to tasks.
 
-use crate::level::Level;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::Workload;
@@ -8,22 +7,14 @@ use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::spec::{NetworkPolicy, Protocol, WorkloadSpec};
 use dray_model::validate::Violation;
 
-/// Gives an address to every service that there is. Until now there were none.
-pub(super) fn take_up(state: &mut State) {
-    for workload in state.workloads().values().cloned().collect::<Vec<_>>() {
-        let service_ip = service_address(state, &workload.spec);
-        state.put_workload(Workload { service_ip, ..workload });
-    }
-}
-
 /// An address for a new workload, if it is one that others talk to.
 pub(super) fn service_address(state: &mut State, spec: &WorkloadSpec) -> Option<std::net::Ipv4Addr> {
     if spec.kind.ends() { None } else { state.allocate_service_address() }
 }
 
 /// Refuses a new workload that `allowFrom` couldn't name.
-pub(super) fn check_name(state: &State, name: &WorkloadName) -> Result<(), Refusal> {
-    if name.as_str() != NetworkPolicy::NODES || state.level() < Level::NETWORK {
+pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
+    if name.as_str() != NetworkPolicy::NODES {
         return Ok(());
     }
     let problem = format!("{name} means the cluster's nodes in `allowFrom`; choose another name");

@@ -4,7 +4,6 @@ use super::abort::abort_where;
 use super::checkpoints::{fail_where, restore_on};
 use super::daemons;
 use super::levels::seat_first;
-use crate::level::Level;
 use crate::outcome::{Blocked, Reply};
 use crate::place::{Room, check_leaves, to_drain};
 use crate::refusal::Refusal;
@@ -18,7 +17,6 @@ use dray_model::{Liveness, MigrationPhase, Node, TaskPhase};
 /// An agent began a session. What the node owned, it still owns: a node that
 /// was lost in between finds its tasks as they are, or given to others.
 pub(super) fn register(state: &mut State, name: &NodeName, about: &About) -> Result<Reply, Refusal> {
-    let about = &as_known(state, about);
     check_addresses(state, name, about)?;
     match state.node(name).cloned() {
         Some(old) => welcome_back(state, old, about),
@@ -35,7 +33,7 @@ fn check_addresses(state: &State, name: &NodeName, new: &About) -> Result<(), Re
     let shared = |node: &Node| {
         [node.about.underlay_ip == new.underlay_ip, node.about.peer_address == new.peer_address]
     };
-    if state.level() < Level::AUDIT || state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
+    if state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
         return Ok(());
     }
     let mut others =
@@ -45,22 +43,6 @@ fn check_addresses(state: &State, name: &NodeName, new: &About) -> Result<(), Re
     let problem =
         format!("{} has {underlay_ip} and {peer_address}; give {name} addresses of its own", owner.name);
     Err(Refusal::Invalid { violations: vec![Violation { field: "address".into(), problem }] })
-}
-
-/// What an agent says, as the cluster's level knows it.
-fn as_known(state: &State, about: &About) -> About {
-    let mut about = about.clone();
-    if state.level() < Level::NETWORK {
-        about.capabilities.taken_ports.clear();
-        about.capabilities.packet_filter = false;
-        about.capabilities.public_key.clear();
-        about.capabilities.mtu = 0;
-    }
-    if state.level() < Level::VOLUMES {
-        about.capacity.disk_bytes = 0;
-        about.capabilities.host_paths.clear();
-    }
-    about
 }
 
 fn welcome_back(state: &mut State, old: Node, about: &About) {
@@ -98,7 +80,6 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
         cordoned: false,
         draining: false,
         draining_since_ms: 0,
-        joining: (state.level() < Level::COUNCIL).then_some(state.applied()),
         deleting: false,
         registered_ms: now_ms,
         silent: false,
@@ -108,15 +89,6 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
     seat_first(state, name);
     note(state, Severity::Info, name, "Registered", format!("with address {overlay_ip}"));
     Ok(())
-}
-
-/// All others have been told of a node that joined.
-pub(super) fn introduce(state: &mut State, name: &NodeName, joining: u64) -> Result<Reply, Refusal> {
-    if existing(state, name)?.joining != Some(joining) {
-        return Err(Refusal::Overtaken { what: format!("{name} has just joined") });
-    }
-    state.edit_node(name, |node| node.joining = None);
-    Ok(Reply::Done)
 }
 
 /// Whether a session is the node's present one and not lost.
@@ -254,7 +226,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refu
 pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !node.draining {
-        let now_ms = if state.level() < Level::VOLUMES { 0 } else { state.clock_ms() };
+        let now_ms = state.clock_ms();
         state.edit_node(name, |node| {
             node.cordoned = true;
             node.draining = true;

@@ -4,7 +4,6 @@
 use super::abort::abort_undecided;
 use super::checkpoints::news;
 use super::{images, volumes};
-use crate::level::Level as Rules;
 use crate::moves;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -14,7 +13,7 @@ use dray_model::event::Level;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
 use dray_model::spec::NodeLossPolicy;
-use dray_model::task::{Motion, Observed};
+use dray_model::task::Observed;
 use dray_model::{Desired, Migration, MigrationPhase, Task, TaskPhase};
 
 pub(super) fn report(
@@ -36,7 +35,7 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     let Some(task) = state.task(&report.task).filter(|task| counts(state, task, node, report)) else {
         return;
     };
-    let (old, new) = (&task.observed, observed(state, task, report));
+    let (old, new) = (&task.observed, observed(task, report));
     if *old == new {
         return;
     }
@@ -61,9 +60,8 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     }
 }
 
-/// What a node sees of its task. Schedulers that don't know [`Rules::VOLUMES`] pass over whether it is ready, so all do until
-/// the cluster has reached that level.
-fn observed(state: &State, task: &Task, report: &TaskReport) -> Observed {
+/// What a node sees of its task.
+fn observed(task: &Task, report: &TaskReport) -> Observed {
     let old = &task.observed;
     Observed {
         phase: report.phase,
@@ -71,19 +69,19 @@ fn observed(state: &State, task: &Task, report: &TaskReport) -> Observed {
         message: report.message.clone(),
         restarts: report.restarts,
         last_exit: report.last_exit,
-        paused: report.paused && state.level() >= Rules::SECRETS,
-        unready: report.unready && report.phase == TaskPhase::Running && state.level() >= Rules::VOLUMES,
-        containers: if state.level() >= Rules::SECRETS { report.containers.clone() } else { Vec::new() },
+        paused: report.paused,
+        unready: report.unready && report.phase == TaskPhase::Running,
+        containers: report.containers.clone(),
         turned_ms: old.turned_ms,
-        motion: if state.level() >= Rules::AUDIT { report.motion } else { Motion::Free },
-        retry_ms: if state.level() >= Rules::AUDIT { report.retry_ms } else { 0 },
+        motion: report.motion,
+        retry_ms: report.retry_ms,
     }
 }
 
 /// Whether this is what the node has said before.
 pub(super) fn is_known(state: &State, node: &NodeName, report: &TaskReport) -> bool {
     let task = state.task(&report.task).filter(|task| counts(state, task, node, report));
-    task.is_some_and(|task| task.observed == observed(state, task, report))
+    task.is_some_and(|task| task.observed == observed(task, report))
 }
 
 /// Whether a report is about the present and possible.
@@ -147,9 +145,7 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
         return;
     }
     if migration.figures.merge(&report.figures) {
-        if state.level() >= Rules::AUDIT {
-            migration.figures.bound();
-        }
+        migration.figures.bound();
         state.put_migration(migration.clone());
     }
     match (report.side, &report.milestone) {

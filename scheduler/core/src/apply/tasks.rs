@@ -44,7 +44,6 @@ pub(super) fn put_new(
     restore: Option<CheckpointName>,
 ) {
     let now_ms = state.clock_ms();
-    let explanation = if state.level() < crate::Level::COUNCIL { "not placed yet" } else { "" };
     state.put_task(Task {
         id,
         revision,
@@ -52,7 +51,7 @@ pub(super) fn put_new(
         node: None,
         epoch: Epoch(0),
         desired: Desired::Run,
-        observed: Observed::pending(now_ms, explanation),
+        observed: Observed::pending(now_ms, ""),
         migration: None,
         created_ms: now_ms,
         restore,
@@ -85,8 +84,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
     let epoch = state.grants().next(id);
     // A task that lost its node, and not because a user stopped it, is started again.
     let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
-    let counts = lost.is_some() && state.level() >= crate::Level::VOLUMES;
-    let restarts = if counts { task.observed.restarts + 1 } else { 0 };
+    let restarts = if lost.is_some() { task.observed.restarts + 1 } else { 0 };
     let preparing =
         Observed { phase: TaskPhase::Preparing, restarts, ..Observed::pending(state.clock_ms(), "") };
     state.grants_mut().give(id, epoch, policy);
@@ -104,7 +102,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
     });
     let from = restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
     note(state, Level::Info, id, "Placed", format!("on {node}, epoch {epoch}, revision {revision}{from}"));
-    if let Some(lost) = lost.filter(|_| counts) {
+    if let Some(lost) = lost {
         note(state, Level::Warning, id, "StartedAnew", format!("because {lost} is lost"));
     }
     if let Some(why) = instead {
@@ -138,19 +136,6 @@ pub(super) fn remove(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     end_all(state, id);
     state.remove_task(id);
     note(state, Level::Info, id, "Removed", format!("its address {} is free", task.ip));
-    Ok(Reply::Done)
-}
-
-/// Says why a vacant task waits.
-pub(super) fn explain(state: &mut State, id: &TaskId, message: &str) -> Result<Reply, Refusal> {
-    let task = existing(state, id)?;
-    if !state.is_vacant(&task) || state.level() >= crate::Level::COUNCIL {
-        return Err(overtaken(format!("task {id} is not placed")));
-    }
-    if task.observed.message != message {
-        state.edit_task(id, |task| message.clone_into(&mut task.observed.message));
-        note(state, Level::Warning, id, "NotPlaced", message.to_owned());
-    }
     Ok(Reply::Done)
 }
 

@@ -3,7 +3,6 @@
 use super::daemons::seat_all;
 use super::overtaken;
 use super::workloads::{check_etag, check_not_deleting, check_possible, existing, note, unchanged, updated};
-use crate::level::Level as Rules;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -17,9 +16,6 @@ use std::sync::Arc;
 
 /// Writes a workload whose template is another one than before, or whose tasks are all to be replaced.
 pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, origin: Origin) {
-    if state.level() < Rules::VOLUMES {
-        return state.put_workload(new);
-    }
     let policy = new.spec.update;
     let extra = if policy.order == Order::StartFirst { policy.at_once } else { 0 };
     let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);

@@ -9,7 +9,6 @@
 
 use super::copies::{drop_copy, go_on};
 use super::growth::grow;
-use crate::level::Level;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -18,20 +17,6 @@ use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::spec::Template;
 use dray_model::task::Desired;
 use dray_model::{Migration, Task, TaskPhase, Volume, VolumeDir, VolumeId};
-
-/// Volumes become objects: each task that has a node has had some there until now, as directories of its instance.
-pub(super) fn take_up(state: &mut State) {
-    let placed = state.tasks().values().filter(|task| task.observed.phase != TaskPhase::Stopped);
-    for task in placed.cloned().collect::<Vec<_>>() {
-        let template = state.template(&task.id.workload, task.revision).cloned();
-        if let (Some(node), Some(template)) = (&task.node, template) {
-            make_missing(state, &task.id, &template, node, task.epoch);
-            if has_run(&task) {
-                mark_used(state, &task.id);
-            }
-        }
-    }
-}
 
 /// A task gets a node: its volumes are there, or are made there. If the task begins `anew` (from a checkpoint), or on another
 /// node because its own is lost, it leaves the volumes behind that it had.
@@ -42,7 +27,7 @@ pub(super) fn place(
     (node, epoch): (&NodeName, Epoch),
     anew: bool,
 ) {
-    if state.level() < Level::VOLUMES || !template.has_volumes() {
+    if !template.has_volumes() {
         return;
     }
     let old = state.volumes().of_slot(task).filter(|volume| anew || volume.node != *node);
@@ -115,7 +100,7 @@ pub(super) fn observe(state: &mut State, task: &TaskId) {
 
 fn has_run(task: &Task) -> bool {
     match task.observed.phase {
-        // While a task is being stopped this may be out of date, and an earlier version removes what it had along with it.
+        // While a task is being stopped this may be out of date.
         TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited => task.desired == Desired::Run,
         // A task that is being stopped, or whose node is lost, has run only if its node said so before.
         TaskPhase::Pending

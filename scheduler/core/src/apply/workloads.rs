@@ -9,7 +9,6 @@ use super::network;
 use super::secrets;
 use super::updates::put_revision;
 use super::volumes;
-use crate::level::Level as Rules;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::place::{Needs, check_room, shortage};
 use crate::refusal::Refusal;
@@ -32,10 +31,9 @@ pub(super) fn apply(
     etag: Option<&str>,
 ) -> Result<Reply, Refusal> {
     check_fields(name, labels, spec)?;
-    let spec = &as_known(state, spec);
     let old = state.workload(name).cloned();
     // Whoever brings back what was deleted overwrites nothing.
-    let etag = etag.filter(|_| old.is_some() || state.level() < Rules::VOLUMES);
+    let etag = etag.filter(|_| old.is_some());
     check_etag(name, old.as_ref(), etag)?;
     let Some(old) = old else { return create(state, name, labels, spec) };
     check_not_deleting(&old)?;
@@ -122,7 +120,7 @@ fn create(
     spec: &WorkloadSpec,
 ) -> Result<Reply, Refusal> {
     check_possible(state, &spec.template)?;
-    network::check_name(state, name)?;
+    network::check_name(name)?;
     network::check_ports(state, name, spec)?;
     let warnings = warnings(state, name, None, spec);
     put_new(state, name, labels, spec);
@@ -195,7 +193,7 @@ fn has_given_up(state: &State, old: &Workload) -> bool {
 
 fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> Result<Reply, Refusal> {
     let is_other = old.spec.template != spec.template;
-    let goes_on = state.goes_on_as(&old.spec.template, &spec.template) && !has_given_up(state, &old);
+    let goes_on = old.spec.template.goes_on_as(&spec.template) && !has_given_up(state, &old);
     let (retemplated, adjusted) = (is_other && !goes_on, is_other && goes_on);
     if retemplated || adjusted {
         check_possible(state, &spec.template)?;
@@ -263,16 +261,6 @@ fn check_scales(workload: &Workload) -> Result<(), Refusal> {
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
 }
 
-/// Tasks with volumes wait for a lost node from now on, as those of new workloads do. Until now every workload had a policy,
-/// and hardly any user had chosen it.
-pub(super) fn wait_for_volumes(state: &mut State) {
-    let restarts = |workload: &&Workload| workload.spec.on_node_loss == Some(NodeLossPolicy::Restart);
-    for mut workload in state.workloads().values().filter(restarts).cloned().collect::<Vec<_>>() {
-        workload.spec.on_node_loss = None;
-        state.put_workload(workload);
-    }
-}
-
 /// What a user should know of a spec that is accepted.
 fn warnings(
     state: &State,
@@ -281,7 +269,7 @@ fn warnings(
     new: &WorkloadSpec,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    let is_another = |old: &WorkloadSpec| !state.goes_on_as(&old.template, &new.template);
+    let is_another = |old: &WorkloadSpec| !old.template.goes_on_as(&new.template);
     let grows = old.is_none_or(|old| is_another(old) || old.replicas < new.replicas);
     if grows && new.replicas > 0 {
         warnings.extend(shortage(state, name, new, old.is_some_and(is_another)));
@@ -367,15 +355,6 @@ fn volumes_of(
     }
 }
 
-/// A spec as the cluster's level knows it. Before [`Rules::VOLUMES`] every workload says what becomes of tasks whose node is lost.
-fn as_known(state: &State, spec: &WorkloadSpec) -> WorkloadSpec {
-    let mut spec = spec.clone();
-    if state.level() < Rules::VOLUMES {
-        spec.on_node_loss.get_or_insert(NodeLossPolicy::Restart);
-    }
-    spec
-}
-
 /// Refuses a template whose volumes are smaller than those that there are: a file system can't shrink while it is used.
 fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Result<(), Refusal> {
     let first = TaskId { workload: name.clone(), slot: 0 };
@@ -424,14 +403,6 @@ pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
 /// Refuses what could run nowhere. Without nodes there is nothing to compare
 /// with, and the tasks wait.
 pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), Refusal> {
-    // Earlier versions wrote such a request to the log, and refused it then.
-    if template.containers.len() > 1 && state.level() < Rules::SECRETS {
-        let (field, problem) = (
-            "spec.template.containers".into(),
-            "upgrade the cluster to run several containers in a task".into(),
-        );
-        return Err(Refusal::Invalid { violations: vec![Violation { field, problem }] });
-    }
     secrets::check_sources(state, template)?;
     if state.nodes().is_empty() {
         return Ok(());

@@ -6,7 +6,6 @@
 
 use super::{Config, Plan};
 use crate::command::Op;
-use crate::level::Level;
 use crate::moves::{DRAIN, failed_since, given_up};
 use crate::outcome::Blocked;
 use crate::place::{Room, Wish, check_leaves, check_move_within, has_nothing_to_carry, to_drain};
@@ -48,11 +47,7 @@ pub(super) fn plan_moves<'a>(
 /// Has the log say once that a node is empty, or which tasks can't leave it.
 fn plan_end(state: &State, node: &Node, plan: &mut Plan) {
     let arrives = state.migrations().values().any(|m| m.target == node.name && m.is_undecided());
-    if state.level() < Level::AUDIT
-        || node.liveness == Liveness::Lost
-        || arrives
-        || moving(state, &node.name) > 0
-    {
+    if node.liveness == Liveness::Lost || arrives || moving(state, &node.name) > 0 {
         return;
     }
     let mut room = Room::new(state);

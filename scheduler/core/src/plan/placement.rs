@@ -4,7 +4,6 @@
 use super::Plan;
 use crate::checkpoints::start;
 use crate::command::Op;
-use crate::level::Level;
 use crate::place::{Needs, Ranking, Room, way_to_room};
 use crate::state::State;
 use dray_model::ids::{CheckpointName, NodeName};
@@ -26,8 +25,7 @@ fn place_vacant<'a>(state: &'a State, workload: &Workload, room: &mut Room<'a>, 
         if plan.is_full() {
             return;
         }
-        if let Some(checkpoint) = &task.suspended {
-            explain(state, task, suspended(state, checkpoint), plan);
+        if task.suspended.is_some() {
             continue;
         }
         let start = start(state, task, workload);
@@ -46,10 +44,8 @@ fn place_task<'a>(task: &Task, ranking: &mut Ranking<'a>, room: &mut Room<'a>, p
     let id = task.id.clone();
     if let Some(node) = ranking.take(room) {
         plan.push_for(&task.id, Op::Place { task: id, node }, reason(task));
-    } else if ranking.tally().fits() == 0 {
-        explain(room.state(), task, no_node(ranking), plan);
     }
-    // Otherwise its node is silent, or this plan itself has used up the room: a later one decides.
+    // Otherwise no node fits, its node is silent, or this plan itself has used up the room: a later one decides.
 }
 
 /// How many tasks of a job may begin now; `None`: all of them.
@@ -99,14 +95,6 @@ fn suspended(state: &State, checkpoint: &CheckpointName) -> String {
         "stopped by checkpoint {checkpoint}, which was deleted; restore another one of it, or scale its workload \
          down and up again"
     )
-}
-
-/// At the first level the log holds why a task waits; later that is computed when somebody asks ([`crate::waiting`]).
-fn explain(state: &State, task: &Task, message: String, plan: &mut Plan) {
-    if state.level() < Level::COUNCIL && task.observed.message != message {
-        let op = Op::Explain { task: task.id.clone(), message };
-        plan.push_for(&task.id, op, "it waits");
-    }
 }
 
 fn reason(task: &Task) -> String {

@@ -9,7 +9,7 @@
 //! With `order: startFirst` there are some more tasks as long as the update goes on. They are made first, and none of the others is
 //! replaced before they are steady.
 //!
-//! Where nothing worked before there is no [`Rollout`], and below [`Level::VOLUMES`](crate::Level::VOLUMES) never: then a task
+//! Where nothing worked before there is no [`Rollout`]: then a task
 //! that runs counts as steady, and no update fails.
 
 use super::Plan;

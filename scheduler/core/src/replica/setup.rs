@@ -29,7 +29,7 @@ pub struct Config {
     pub entries_kept: u64,
     /// Chooses the election timeouts; different on every voter.
     pub seed: u64,
-    /// The highest level that this voter goes along with: [`Level::LATEST`], but in the simulation, which runs older ones.
+    /// The highest level that this voter goes along with: [`Level::LATEST`], unless an operator holds it back or a test goes further.
     pub knows: Level,
 }
 

@@ -37,15 +37,8 @@ struct Share {
     by_users: bool,
 }
 
-/// Events as a snapshot has them. Earlier versions know only `first` and `ring`.
-#[derive(Serialize, Deserialize)]
-struct Stored {
-    first: u64,
-    ring: Vec<Arc<Event>>,
-    /// Empty if the positions follow each other from `first` on.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    positions: Vec<u64>,
-}
+/// Events as a snapshot has them: by their positions.
+type Stored = BTreeMap<u64, Arc<Event>>;
 
 impl Events {
     /// Oldest first.
@@ -76,15 +69,6 @@ impl Events {
         self.trim(&object, EVENTS_PER_OBJECT);
         self.trim(&kind, EVENTS_PER_KIND);
         position
-    }
-
-    /// Drops the oldest events until no more than `most` are left.
-    pub(super) fn keep_last(&mut self, most: usize) {
-        while self.kept.len() > most
-            && let Some((&oldest, _)) = self.kept.first_key_value()
-        {
-            self.remove(oldest);
-        }
     }
 
     fn repeated_by(&self, new: &Event, object: &Share) -> Option<u64> {
@@ -141,18 +125,14 @@ fn shares_of(event: &Event) -> [Share; 2] {
 impl From<Stored> for Events {
     fn from(stored: Stored) -> Events {
         let mut events = Events::default();
-        let positions = stored.positions.into_iter().chain(stored.first..);
-        positions.zip(stored.ring).for_each(|(position, event)| events.insert(position, event));
+        stored.into_iter().for_each(|(position, event)| events.insert(position, event));
         events
     }
 }
 
 impl From<Events> for Stored {
     fn from(events: Events) -> Stored {
-        let first = events.positions().next().unwrap_or(0);
-        let has_gaps = events.positions().zip(first..).any(|(position, next)| position != next);
-        let positions = if has_gaps { events.positions().collect() } else { Vec::new() };
-        Stored { first, ring: events.kept.into_values().collect(), positions }
+        events.kept
     }
 }
 

@@ -1,23 +1,12 @@
 //! Which earlier revisions of a workload are still good for something.
 
 use super::State;
-use crate::level::Level;
 use dray_model::Workload;
 use dray_model::ids::WorkloadName;
 use dray_model::spec::Template;
 use std::sync::Arc;
 
 impl State {
-    /// Whether what runs by one template can go on by another one: only limits and policies differ, or nothing.
-    pub(crate) fn goes_on_as(&self, old: &Template, new: &Template) -> bool {
-        let has_same_ports = || old.container().ports == new.container().ports;
-        match self.level() {
-            level if level < Level::VOLUMES => old == new,
-            level if level < Level::NETWORK => has_same_ports() && old.adjusted(new) == *new,
-            _ => old.adjusted(new) == *new,
-        }
-    }
-
     /// The revision that comes back if a user undoes the present one: the last before it that was another and hasn't failed.
     pub(crate) fn way_back(&self, workload: &Workload) -> Option<u64> {
         let template = |revision| self.template(&workload.name, revision);

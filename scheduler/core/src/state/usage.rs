@@ -2,7 +2,6 @@
 //! every write, so that no decision has to add up all tasks.
 
 use super::Tables;
-use crate::level::Level;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::resources::{Amounts, Quantities};
 use dray_model::spec::{Container, Template};
@@ -105,7 +104,7 @@ impl Usage {
         let Some(node) = &task.node else { return };
         let entry = self.nodes.entry(node.clone()).or_default();
         entry.tasks.insert(task.id.clone());
-        if !has_ended(tables, task) {
+        if !has_ended(task) {
             entry.taken = entry.taken.plus(Taken::by(needs_of_revision(tables, task)));
         }
     }
@@ -113,7 +112,7 @@ impl Usage {
     pub(super) fn drop_task(&mut self, tables: &Tables, task: &Task) {
         let Some(entry) = task.node.as_ref().and_then(|node| self.nodes.get_mut(node)) else { return };
         entry.tasks.remove(&task.id);
-        if !has_ended(tables, task) {
+        if !has_ended(task) {
             entry.taken = entry.taken.minus(Taken::by(needs_of_revision(tables, task)));
         }
         self.tidy(task.node.as_ref());
@@ -173,10 +172,9 @@ pub(crate) fn disk(bytes: u64) -> Amounts {
     Amounts { disk_bytes: bytes, ..Amounts::default() }
 }
 
-/// Whether nothing runs of a task that its node has. Before [`Level::VOLUMES`] such a task kept its room.
-fn has_ended(tables: &Tables, task: &Task) -> bool {
-    let keeps_nothing = task.observed.phase == TaskPhase::Exited && tables.level >= Level::VOLUMES;
-    task.observed.phase == TaskPhase::Stopped || keeps_nothing
+/// Whether nothing runs of a task that its node has.
+fn has_ended(task: &Task) -> bool {
+    matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited)
 }
 
 /// What a task takes of a node to which it moves: its volumes go along.

@@ -43,11 +43,6 @@ impl Volumes {
         self.discarded.get(node).into_iter().flatten()
     }
 
-    /// Whether there is nothing to write to a snapshot. Earlier versions don't know volumes.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.discarded.is_empty()
-    }
-
     pub(super) fn put(&mut self, volume: Volume) {
         self.records.insert(volume.id.clone(), volume);
     }

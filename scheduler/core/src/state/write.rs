@@ -1,7 +1,6 @@
 //! The only ways to change the state. Each keeps the indexes true, notes the change for those who watch, and notes whom it
 //! concerns: the nodes that have to be told something else from now on.
 
-use super::usage::Usage;
 use super::{Addresses, Grants, Requests, State};
 use crate::council::Councils;
 use crate::level::Level;
@@ -13,9 +12,6 @@ use dray_model::spec::Template;
 use dray_model::{Checkpoint, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId, Workload};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-
-/// Schedulers before [`Level::AUDIT`] never drop an event again once a snapshot has brought them more than this.
-const EVENTS_OF_EARLIER_LEVELS: usize = 1000;
 
 impl State {
     /// Names the user who causes all events from now on.
@@ -40,19 +36,13 @@ impl State {
         changes
     }
 
-    /// Whom the changes since the last call concern. At the first level every node is told where every task is.
-    pub(crate) fn take_concerned(&mut self, changes: &[Change]) -> Concerned {
-        let concerned = std::mem::take(&mut self.concerned);
-        match self.level() < Level::COUNCIL && !changes.is_empty() {
-            true => Concerned::everyone(),
-            false => concerned,
-        }
+    /// Whom the changes since the last call concern.
+    pub(crate) fn take_concerned(&mut self) -> Concerned {
+        std::mem::take(&mut self.concerned)
     }
 
     pub(crate) fn set_level(&mut self, level: Level) {
         self.tables.level = level;
-        // What a task takes that has ended depends on the level.
-        self.usage = Usage::of(&self.tables);
         self.concerned = Concerned::everyone();
     }
 
@@ -67,13 +57,9 @@ impl State {
         &mut self.tables.addresses
     }
 
-    /// An address for a service, if there is one left. Before their level there are none.
+    /// An address for a service, if there is one left.
     pub(crate) fn allocate_service_address(&mut self) -> Option<Ipv4Addr> {
-        if self.level() < Level::NETWORK {
-            return None;
-        }
-        let range = self.cidr().services();
-        self.tables.service_addresses.get_or_insert_with(|| Addresses::new(range)).allocate()
+        self.tables.service_addresses.allocate()
     }
 
     pub(crate) fn grants_mut(&mut self) -> &mut Grants {
@@ -136,10 +122,8 @@ impl State {
 
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
         let removed = self.tables.workloads.remove(name);
-        if let (Some(addresses), Some(ip)) =
-            (&mut self.tables.service_addresses, removed.and_then(|workload| workload.service_ip))
-        {
-            addresses.release(ip);
+        if let Some(ip) = removed.and_then(|workload| workload.service_ip) {
+            self.tables.service_addresses.release(ip);
         }
         self.tables.templates.remove(name);
         self.progress.recount(&self.tables, name);
@@ -162,11 +146,8 @@ impl State {
     pub(crate) fn put_task(&mut self, mut task: Task) {
         let old = self.tables.tasks.get(&task.id).cloned();
         task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
-        if self.level() >= Level::VOLUMES {
-            let turned_ms =
-                old.as_ref().filter(|old| !has_turned(old, &task)).map(|old| old.observed.turned_ms);
-            task.observed.turned_ms = turned_ms.unwrap_or(self.tables.clock_ms);
-        }
+        let turned_ms = old.as_ref().filter(|old| !has_turned(old, &task)).map(|old| old.observed.turned_ms);
+        task.observed.turned_ms = turned_ms.unwrap_or(self.tables.clock_ms);
         let same = old.as_ref().is_some_and(|old| told_of(old) == told_of(&task));
         if let Some(old) = &old {
             self.usage.drop_task(&self.tables, old);
@@ -438,9 +419,6 @@ impl State {
             repeats: 0,
             first_ms: 0,
         });
-        if self.level() < Level::AUDIT {
-            self.tables.events.keep_last(EVENTS_OF_EARLIER_LEVELS);
-        }
         self.changes.push(Change::Event(position));
     }
 }

@@ -369,7 +369,7 @@ impl World {
             Input::Plan => self.plan(),
             Input::Obey { node: number } => self.obey(&node(*number)),
             Input::Keep { node: number } => self.keep(&node(*number)),
-            Input::Raise => self.raise(),
+            Input::Raise => self.apply(Op::RaiseLevel { to: self.state.level().next() }).map(drop),
             Input::Wait { seconds } => {
                 self.now_ms += seconds * 1000;
                 Ok(())
@@ -390,15 +390,6 @@ impl World {
             prop_assert_eq!(refusal, None, "the plan's own step {:?} is refused", step);
         }
         Ok(())
-    }
-
-    /// All nodes have been told of each other, and everybody knows the next level.
-    fn raise(&mut self) -> Result<(), TestCaseError> {
-        let joined = self.state.nodes().values().filter_map(|node| Some((node.name.clone(), node.joining?)));
-        for (node, joining) in joined.collect::<Vec<_>>() {
-            self.apply(Op::IntroduceNode { node, joining })?.unwrap();
-        }
-        self.apply(Op::RaiseLevel { to: self.state.level().next() }).map(drop)
     }
 
     fn council(&self, settle: bool) -> Op {

@@ -13,13 +13,11 @@ use dray_model::resources::Amounts;
 use dray_model::spec::{Labels, MigrationOverrides, Protocol, WorkloadSpec};
 use dray_model::task::Exit;
 use dray_model::{CpuFeatures, CpuMillis, Desired, MemoryBytes, TaskPhase};
-use scheduler_core::codec::{encode_command, encode_state};
+use scheduler_core::apply::apply_nothing;
 use scheduler_core::place::choose;
 use scheduler_core::plan::{Balance, Config, balance};
-use scheduler_core::{Command, Level, Op, Refusal, Reply, State, apply, assignment, plan};
-use std::fs;
+use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::time::Duration;
 
 pub(crate) struct Bench {
@@ -29,8 +27,6 @@ pub(crate) struct Bench {
     config: Config,
     /// The user who gives the next command.
     user: Option<String>,
-    /// Every command so far, as the log has it.
-    log: Vec<Vec<u8>>,
 }
 
 /// The words of a command: plain ones, and `key=value`.
@@ -65,33 +61,10 @@ impl<'a> Words<'a> {
 
 impl Bench {
     pub(crate) fn new() -> Bench {
-        let state = State::new("10.88.0.0/16".parse().unwrap());
-        let mut bench = Bench {
-            state,
-            now_ms: 1_000_000,
-            nodes: 0,
-            config: Config::default(),
-            user: None,
-            log: Vec::new(),
-        };
-        // Scripts contain indexes of the log. So three entries raise the level, however many levels there are.
-        let raise = |number| Op::RaiseLevel { to: Level::of_number(number) };
-        let rest = Op::Steps { steps: (4..=Level::LATEST.number()).map(raise).collect() };
-        for op in [raise(2), raise(3), rest] {
-            bench.apply(None, op).unwrap();
-        }
-        bench
-    }
-
-    /// Writes the log and the state that it has made, for `tests/levels.rs`.
-    #[expect(clippy::disallowed_methods, reason = "only when a person asks for it")]
-    pub(crate) fn record(&self, name: &str) {
-        let level = self.state.level();
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/levels/{level}"));
-        let lines: Vec<u8> = self.log.iter().flat_map(|entry| [&entry[1..], b"\n"].concat()).collect();
-        fs::create_dir_all(&dir).unwrap();
-        fs::write(dir.join(format!("{name}.log")), lines).unwrap();
-        fs::write(dir.join(format!("{name}.state")), &encode_state(&self.state).unwrap()[1..]).unwrap();
+        let mut state = State::new("10.88.0.0/16".parse().unwrap());
+        // Scripts contain log indexes and times, which count from here.
+        apply_nothing(&mut state, 3);
+        Bench { state, now_ms: 1_000_003, nodes: 0, config: Config::default(), user: None }
     }
 
     /// Runs one command and returns what it prints.
@@ -169,7 +142,6 @@ impl Bench {
         self.now_ms += 1;
         let command = Command { now_ms: self.now_ms, request_id: id.map(Into::into), op, by };
         let index = self.state.applied() + 1;
-        self.log.push(encode_command(&command).unwrap());
         apply(&mut self.state, index, &command).result
     }
 

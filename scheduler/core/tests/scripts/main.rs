@@ -13,29 +13,6 @@ mod show;
 use bench::Bench;
 use dray_model::checkpoint::CHAIN_MAX;
 
-/// Scripts whose logs are kept for `tests/levels.rs`. Together they have every kind of entry.
-const RECORDED: &[&str] = &[
-    "operating",
-    "secrets",
-    "pausing",
-    "several",
-    "departing",
-    "checkpoints",
-    "images",
-    "balancing",
-    "converging",
-    "restoring",
-    "groups",
-    "node_loss",
-    "updating",
-    "volumes",
-    "jobs",
-    "schedules",
-    "daemons",
-    "interrupting",
-    "network",
-];
-
 /// Runs a script and compares all of what it prints.
 #[expect(clippy::disallowed_methods, reason = "writes files only when a person asks for it")]
 fn check(name: &str, script: &str) {
@@ -53,9 +30,6 @@ fn check(name: &str, script: &str) {
             // Expected output: the comparison below is about it.
             None => {}
         }
-    }
-    if std::env::var_os("RECORD_LEVEL").is_some() && RECORDED.contains(&name) {
-        bench.record(name);
     }
     if std::env::var_os("UPDATE_SCRIPTS").is_some() {
         let file = format!("{}/tests/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));

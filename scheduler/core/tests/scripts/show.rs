@@ -47,14 +47,12 @@ pub(crate) fn step(step: &Step) -> String {
     format!("{} ({})", op(&step.op), step.reason)
 }
 
-#[expect(clippy::too_many_lines, reason = "a table: one line for each kind of entry")]
 fn op(op: &Op) -> String {
     match op {
         Op::CreateTask { workload, slot } => format!("create {workload}-{slot}"),
         Op::Place { task, node } => format!("place {task} on {node}"),
         Op::StopTask { task } => format!("stop {task}"),
         Op::RemoveTask { task } => format!("remove {task}"),
-        Op::Explain { task, message } => format!("explain {task}: {message}"),
         Op::RemoveWorkload { name } => format!("remove workload {name}"),
         Op::CreateMigration { tasks, target, .. } => {
             let target = target.as_ref().map_or("the best node", |node| node.as_str());
@@ -112,7 +110,7 @@ fn op(op: &Op) -> String {
         | Op::RegisterNode { .. }
         | Op::LoseNode { .. }
         | Op::DeleteNode { .. }
-        | Op::IntroduceNode { .. }
+        | Op::TestNextLevel
         | Op::RaiseLevel { .. }
         | Op::ChooseCouncil { .. }
         | Op::SettleCouncil { .. }

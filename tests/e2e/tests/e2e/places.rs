@@ -6,7 +6,6 @@ use dray_e2e::client::{Counting, Job, enter};
 use dray_e2e::cluster::{Cluster, with};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Task;
-use dray_e2e::wait;
 use serde_json::Value;
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -20,11 +19,6 @@ const TASKS: [&str; 3] = ["redis-0", "redis-1", "redis-2"];
 #[test]
 fn tasks_on_three_nodes_find_each_other() -> Result<()> {
     with("places", THREE, |cluster| {
-        wait::settled("every agent to ask where tasks are", SOON, || {
-            let status: Value = serde_json::from_str(&cluster.ctl(&["cluster", "status", "-o", "json"])?)?;
-            ensure!(status["level"].as_u64() >= Some(2), "{status}");
-            Ok(())
-        })?;
         cluster.import("redis")?;
         cluster.apply(&redis(3, "20s"))?;
         let tasks = TASKS.iter().map(|task| cluster.running(task)).collect::<Result<Vec<Task>>>()?;

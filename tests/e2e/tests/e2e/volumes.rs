@@ -205,38 +205,6 @@ fn a_task_goes_on_from_the_second_copy_of_its_data() -> Result<()> {
     })
 }
 
-#[test]
-fn volumes_of_an_earlier_version_are_taken_over() -> Result<()> {
-    with("volume-level", QUORUM, |cluster| {
-        cluster.begin_at_level(2)?;
-        cluster.import("busybox")?;
-        cluster.apply(&with_volume(&shell("kept", 1, COUNT), "/data"))?;
-        let home = cluster.running("kept-0")?.node;
-        counts_beyond(cluster, 20)?;
-        ensure!(
-            cluster.volumes()?.is_empty(),
-            "the earlier version has no volumes: {:?}",
-            cluster.volumes()?
-        );
-        for scheduler in ["scheduler-1", "scheduler-2", "scheduler-3"] {
-            cluster.restart(scheduler)?;
-        }
-        wait::settled("the cluster to know the volume", PATIENT, || {
-            ensure!(cluster.volumes()?.iter().any(|volume| volume.name == "kept-0/data"), "not yet");
-            Ok(())
-        })?;
-        let counted = counts_beyond(cluster, 0)?;
-        let other = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
-        cluster.moved("kept-0", &other)?;
-        let counted = counts_beyond(cluster, counted)?;
-        cluster.ctl(&["restart", "kept", "--wait"])?;
-        let log = cluster.ctl(&["logs", "kept-0"])?;
-        ensure!(!log.starts_with("count 1\n"), "it began anew");
-        counts_beyond(cluster, counted)?;
-        cluster.audit()
-    })
-}
-
 /// Where the kernel doesn't let the agent enlarge a file system in use, the task says so, and has the room after its next start.
 #[test]
 fn a_volume_grows_without_a_new_task() -> Result<()> {

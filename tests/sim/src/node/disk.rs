@@ -14,12 +14,12 @@ pub struct Written(pub u64);
 
 impl Node {
     /// A container starts, and writes to its volume. Says whether it finds what must be there.
-    pub(super) fn write_volume(&mut self, id: &InstanceId, task: &TaskAssignment) -> bool {
+    pub(super) fn write_volume(&mut self, task: &TaskAssignment) -> bool {
         let has_volumes = task.template.has_volumes();
         let written = match task.volumes.first().filter(|_| has_volumes) {
             Some(volume) if volume.used && !self.volumes.contains_key(&volume.dir) => return false,
             Some(volume) => self.volumes.entry(volume.dir.clone()).or_default(),
-            None if has_volumes => self.early.entry(id.clone()).or_default(),
+            None if has_volumes => return false,
             None => return true,
         };
         written.0 += 1;
@@ -29,8 +29,7 @@ impl Node {
     /// What a task that leaves has in its volume.
     pub(super) fn written(&self, id: &InstanceId) -> Option<Written> {
         let assigned = self.assigned(id).and_then(|task| task.volumes.first());
-        let written = assigned.and_then(|volume| self.volumes.get(&volume.dir));
-        written.or_else(|| self.early.get(id)).copied()
+        assigned.and_then(|volume| self.volumes.get(&volume.dir)).copied()
     }
 
     /// Puts away what a task that arrives has in its volume.
@@ -38,23 +37,7 @@ impl Node {
         let mut incoming =
             self.page.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
         let dir = incoming.next().and_then(|m| m.task.volumes.first()).map(|volume| volume.dir.clone());
-        match (written, dir) {
-            (Some(written), Some(dir)) => drop(self.volumes.insert(dir, written)),
-            (Some(written), None) => drop(self.early.insert(id.clone(), written)),
-            (None, _) => {}
-        }
-    }
-
-    /// Gives the volumes of instances to the log, which knows them from now on.
-    pub(super) fn hand_over(&mut self) {
-        for task in self.page.tasks.values() {
-            let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-            if let Some(volume) = task.volumes.first()
-                && let Some(written) = self.early.remove(&id)
-            {
-                self.volumes.insert(volume.dir.clone(), written);
-            }
-        }
+        self.volumes.extend(dir.zip(written));
     }
 
     /// Removes the volumes that the log gives up, unless something here may still use them.
@@ -105,10 +88,5 @@ impl Node {
             };
             self.say(report, fabric);
         }
-    }
-
-    /// Whether a task has a volume here that the log didn't know when it began.
-    pub fn has_early_volume(&self, task: &dray_model::TaskId) -> bool {
-        self.early.keys().any(|id| id.task == *task)
     }
 }

@@ -205,7 +205,6 @@ impl Node {
 
     pub(super) fn removed(&mut self, id: &InstanceId) -> Event {
         self.kernel.containers.remove(id);
-        self.early.remove(id);
         Event::Removed
     }
 
@@ -243,7 +242,7 @@ impl Node {
             },
             None => None,
         };
-        if !self.write_volume(id, task) {
+        if !self.write_volume(task) {
             return Event::StartFailed { message: "its volume isn't here any more".into() };
         }
         fabric.started(Start {

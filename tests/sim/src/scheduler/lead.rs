@@ -4,7 +4,7 @@ use super::{Proposer, Reader, Scheduler};
 use crate::fabric::Fabric;
 use scheduler_core::assignment::Duties;
 use scheduler_core::liveness::Tracker;
-use scheduler_core::{Command, Level, Op, plan};
+use scheduler_core::{Command, Op, plan};
 
 /// What a scheduler knows while it leads.
 #[derive(Debug)]
@@ -71,11 +71,9 @@ impl Scheduler {
         let state = replica.state();
         let verdicts = leading.tracker.as_mut().map(|tracker| tracker.verdicts(state, local_ms));
         let steps = plan(state, now_ms, &self.planning).steps.into_iter().map(|step| step.op);
-        let mut ops: Vec<Op> = verdicts.unwrap_or_default().into_iter().chain(steps).collect();
-        if state.level() >= Level::COUNCIL && !ops.is_empty() {
-            ops = vec![Op::Steps { steps: ops }];
-        }
-        for op in ops {
+        let ops: Vec<Op> = verdicts.unwrap_or_default().into_iter().chain(steps).collect();
+        if !ops.is_empty() {
+            let op = Op::Steps { steps: ops };
             fabric.note(|| format!("scheduler-{} proposes {op:?}", self.id));
             if let Ok(ticket) = replica.propose(&Command::new(now_ms, op)) {
                 leading.under_way += 1;

@@ -1,0 +1,25 @@
+//! The protocol versions that this release speaks.
+//!
+//! Until Dray 1.0 there is one version of each protocol. So that rolling upgrades stay tested, a daemon can simulate the next
+//! release: see [`simulates_next`].
+
+use std::sync::LazyLock;
+
+/// The version of the protocol between agents and schedulers.
+pub const AGENT_PROTOCOL: u32 = 1;
+
+/// The environment variable, and its only effective value, that make a daemon simulate the next release.
+pub const SIMULATE_NEXT: (&str, &str) = ("DRAY_TEST_NEXT_VERSION", "this-cluster-is-disposable");
+
+/// Whether this daemon also supports the next cluster version and the next version of each protocol, which exist only in tests.
+/// Once all daemons of a cluster do, its version rises, and it refuses every real release.
+pub fn simulates_next() -> bool {
+    static IS_SET: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os(SIMULATE_NEXT.0).is_some_and(|value| value == SIMULATE_NEXT.1));
+    *IS_SET
+}
+
+/// The newest version that this daemon speaks of a protocol whose released version is `released`.
+pub fn newest(released: u32) -> u32 {
+    released + u32::from(simulates_next())
+}
