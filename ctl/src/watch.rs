@@ -48,7 +48,7 @@ impl<'a> Watch<'a> {
         Watch::open_some(client, kind, selector, Vec::new()).await
     }
 
-    /// Opens the stream of some workloads, or of their tasks. An older scheduler sends all there are.
+    /// Opens the stream of some workloads, or of their tasks.
     pub(crate) async fn of_workloads(
         client: &'a Client,
         kind: Kind,

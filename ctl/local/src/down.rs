@@ -76,7 +76,6 @@ impl Made {
         }
         // The names outside of the directory follow from its path, so they can be found without a record, too.
         let record = Record::load(dir).ok().flatten();
-        record.as_ref().map_or(Ok(()), Record::check_names)?;
         let record = record.map_or_else(|| Record::without_members(dir), Ok)?;
         if owner::is_owner(dir, &record.layout)? {
             made.pins.extend(namespaces::find_netns(&record.layout)?);

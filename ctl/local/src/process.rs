@@ -88,9 +88,7 @@ impl Process {
     /// valid, because its process belongs to the cluster there. A record that was moved with its directory is valid.
     pub(crate) fn load(file: &Path) -> Option<Self> {
         let text = fs::read(file).ok()?;
-        // Earlier versions wrote the process alone.
-        let alone = || serde_json::from_slice(&text).map(|process| Record { process, file: file.to_owned() });
-        let record: Record = serde_json::from_slice(&text).or_else(|_| alone()).ok()?;
+        let record: Record = serde_json::from_slice(&text).ok()?;
         (record.file == file || !record.file.exists()).then_some(record.process)
     }
 
@@ -261,8 +259,6 @@ mod tests {
         let copy = dir.path().join("copy.json");
         fs::copy(&record, &copy).unwrap();
         assert_eq!(Process::load(&copy), None);
-        fs::write(&record, r#"{"pid":7,"started":8}"#).unwrap();
-        assert_eq!(Process::load(&record), Some(process), "as earlier versions wrote it");
         fs::write(&record, "{").unwrap();
         assert_eq!(Process::load(&record), None);
     }

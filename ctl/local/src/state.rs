@@ -36,22 +36,7 @@ impl Record {
     /// cluster in it gets names of its own.
     pub(crate) fn open(dir: &Path) -> Result<Option<Self>> {
         let Some(record) = Self::load(dir)? else { return Ok(None) };
-        record.check_names()?;
         if record.layout.dir == dir { Ok(Some(record)) } else { record.settled_in(dir).map(Some) }
-    }
-
-    /// An error if an earlier `clusterctl` has made the cluster and given its namespaces other names, by which this one
-    /// doesn't find them.
-    pub(crate) fn check_names(&self) -> Result<()> {
-        let Layout { dir, .. } = &self.layout;
-        let name = self.layout.cgroup();
-        ensure!(
-            self.cgroups.iter().all(|cgroup| cgroup.ends_with(&name)),
-            "the cluster in {dir} was made by an earlier version of clusterctl: remove it with `clusterctl local down --dir \
-             {dir}` of that version",
-            dir = dir.display(),
-        );
-        Ok(())
     }
 
     fn settled_in(self, dir: &Path) -> Result<Self> {
@@ -135,20 +120,6 @@ mod tests {
         assert!(lock(dir.path()).unwrap_err().to_string().starts_with("another `clusterctl local`"));
         drop(held);
         lock(dir.path()).unwrap();
-    }
-
-    #[test]
-    fn a_cluster_with_the_names_of_an_earlier_version_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let layout = Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2 };
-        let named = |name: &str| Record {
-            layout: layout.clone(),
-            choices: Choices::default(),
-            cgroups: vec![Path::new("/sys/fs/cgroup").join(name)],
-        };
-        named(&layout.cgroup()).check_names().unwrap();
-        let refused = named("dray-local-x49863").check_names().unwrap_err().to_string();
-        assert!(refused.contains("an earlier version of clusterctl"), "{refused}");
     }
 
     #[test]

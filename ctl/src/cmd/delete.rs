@@ -46,7 +46,7 @@ pub(crate) struct Args {
     /// Begin, and return at once
     #[arg(long)]
     no_wait: bool,
-    /// Wait until the deleted objects no longer exist. This is the default; earlier versions needed the flag
+    /// Wait until the deleted objects no longer exist. This is the default
     #[arg(long, hide = true, conflicts_with = "no_wait")]
     wait: bool,
     /// Check everything, change nothing

@@ -50,7 +50,7 @@ pub(crate) struct Args {
     /// Begin, and return at once
     #[arg(long)]
     no_wait: bool,
-    /// Wait until no more tasks move. This is the default; earlier versions needed the flag
+    /// Wait until no more tasks move. This is the default
     #[arg(short, long, hide = true, conflicts_with = "no_wait")]
     wait: bool,
     /// Wait as long as this for connections between tasks and the outside that still pass through the node

@@ -180,7 +180,7 @@ fn known_time(ms: u64) -> String {
     if ms == 0 { String::new() } else { rfc3339(ms) }
 }
 
-/// How many tasks it wants. Earlier schedulers don't say that.
+/// How many tasks it wants.
 fn wanted(workload: &wire::Workload) -> u32 {
     let replicas = workload.spec.as_ref().map_or(0, |spec| spec.replicas);
     let is_service = workload.spec.as_ref().is_none_or(|spec| spec.kind() == wire::WorkloadKind::Service);

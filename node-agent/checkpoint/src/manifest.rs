@@ -53,11 +53,9 @@ pub struct Manifest {
     pub stdio: StdioPipes,
     /// The mount points that the restore must provide, as paths inside the container.
     pub mounts: BTreeSet<PathBuf>,
-    /// The file locks that the container's processes held. Descriptions by earlier versions of Dray have none.
-    #[serde(default)]
+    /// The file locks that the container's processes held.
     pub locks: Vec<HeldLock>,
-    /// The container's terminals. Descriptions by earlier versions of Dray have none.
-    #[serde(default)]
+    /// The container's terminals.
     pub terminals: Vec<Terminal>,
 }
 

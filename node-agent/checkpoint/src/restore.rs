@@ -37,7 +37,7 @@ use crate::criu::{Criu, QuickBreakpoints, Session};
 use crate::dump::LogLevel;
 use crate::guard::{self, Grant, GuardError, Tightened};
 use crate::inject::{InjectError, visit};
-use crate::locks::{self, LockError};
+use crate::locks::LockError;
 use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
 use crate::terminals;
 use crate::verify::{self, Verify, VerifyError};
@@ -253,7 +253,7 @@ impl Prepared {
     pub fn run(mut self, hook: &mut dyn FnMut(Notification) -> Answer) -> Result<Restored, RestoreError> {
         let manifest = Manifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
-        let locks = locks::of_checkpoint(manifest.locks, &self.spec.images)?;
+        let locks = manifest.locks;
         let admitted = self.spec.grant.as_ref().map(|grant| guard::admit(&self.spec, grant, &locks));
         let tightened = admitted.transpose()?.unwrap_or_default();
         forget_parent_death(&self.spec.images)?;

@@ -148,7 +148,7 @@ impl Checkup {
         Checkup { since_ms, ..Checkup::default() }
     }
 
-    /// Of a container that has run for a while, and of which nothing is known: an older agent had it.
+    /// Of a container that has run for a while, and of which nothing is known.
     pub fn resume(since_ms: u64) -> Checkup {
         let count = Count { succeeded: true, ..Count::default() };
         Checkup { since_ms, ready: count.clone(), live: count }

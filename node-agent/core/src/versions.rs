@@ -4,22 +4,13 @@
 //! source sends anything of a container, the target says which versions it speaks, and the source chooses the highest
 //! that both speak. If there is none, the move is refused, and the refusal names the node that is behind.
 //!
-//! | version | what it has |
-//! | --- | --- |
-//! | 1 | everything that agents had before they said which versions they speak |
-//! | 2 | the checkpoint's description lists the file locks, and the target gives back those that CRIU loses |
-//! | 3 | what a process has written to private mappings of files goes with its other memory, and not in CRIU's images |
-//! | 4 | the target's overlay shows directories of the image that the container has renamed |
+//! Until Dray 1.0 there is one version.
 
 use dray_model::NodeName;
 use std::fmt;
 
-/// The first version that carries file locks.
-pub const FILE_LOCKS: u32 = 2;
-/// The first version that carries private pages of files.
-pub const PAGES_OF_FILES: u32 = 3;
-/// The first version that carries renamed directories of the image.
-pub const RENAMED_DIRECTORIES: u32 = 4;
+/// The version of the transfer protocol that this release speaks.
+pub const TRANSFER_PROTOCOL: u32 = 1;
 
 /// The versions that an agent speaks: all from the oldest to the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,12 +22,9 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// What this agent speaks.
-    pub const HERE: Versions = Versions { oldest: 1, newest: 4 };
-
-    /// One version only. Zero stands for the first, because agents that don't name a version speak that one.
+    /// One version only.
     pub fn only(version: u32) -> Versions {
-        Versions { oldest: version.max(1), newest: version.max(1) }
+        Versions { oldest: version, newest: version }
     }
 }
 
@@ -107,11 +95,6 @@ mod tests {
         check((2, 2), (1, 4), Ok(2));
         check((3, 4), (1, 2), Err("node-2"));
         check((1, 1), (2, 3), Err("node-1"));
-    }
-
-    #[test]
-    fn an_agent_that_names_no_version_speaks_the_first() {
-        assert_eq!(Versions::only(0), Versions::only(1));
     }
 
     #[test]

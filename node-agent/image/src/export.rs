@@ -1,4 +1,4 @@
-//! Writes an image for another node, or for another program: an OCI layout tar of one image, its documents first.
+//! Writes an image for another program: an OCI layout tar of one image, its documents first.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -22,59 +22,7 @@ const MEDIA_TYPES: [(&str, &str); 4] = [
     ("application/vnd.docker.image.rootfs.diff.tar", "application/vnd.oci.image.layer.v1.tar"),
 ];
 
-/// Why an image could not be sent.
-#[derive(Debug, thiserror::Error)]
-pub enum ExportError {
-    /// The store could not be locked.
-    #[error("export image {image}")]
-    Lock {
-        /// The image's manifest.
-        image: Digest,
-        /// The system's answer.
-        #[source]
-        cause: io::Error,
-    },
-    /// A blob could not be read from the store, or not be written to the receiver.
-    #[error("export {entry} of image {image}")]
-    Entry {
-        /// The image's manifest.
-        image: Digest,
-        /// The path within the layout.
-        entry: String,
-        /// The system's answer.
-        #[source]
-        cause: io::Error,
-    },
-}
-
 impl ImageStore {
-    /// Writes the image as an OCI layout tar that calls it `reference`. Equal images give equal bytes.
-    pub fn export(
-        &self,
-        image: &Image,
-        reference: &Reference,
-        writer: impl Write,
-    ) -> Result<(), ExportError> {
-        let _shared =
-            self.share().map_err(|cause| ExportError::Lock { image: image.manifest.clone(), cause })?;
-        let mut archive = tar::Builder::new(writer);
-        let failed = |entry: &str, cause| ExportError::Entry {
-            image: image.manifest.clone(),
-            entry: entry.to_owned(),
-            cause,
-        };
-        let manifest = self.manifest_blob(image).map_err(|cause| failed("the manifest", cause))?;
-        for (name, text) in [("oci-layout", LAYOUT.to_owned()), ("index.json", index(&manifest, reference))] {
-            append(&mut archive, name, text.len() as u64, text.as_bytes())
-                .map_err(|cause| failed(name, cause))?;
-        }
-        for blob in std::iter::once(&manifest).chain(image.blobs()) {
-            let name = path(blob);
-            self.append_blob(&mut archive, &name, blob).map_err(|cause| failed(&name, cause))?;
-        }
-        archive.into_inner().and_then(|mut writer| writer.flush()).map_err(|cause| failed("the end", cause))
-    }
-
     /// Writes the image for other programs: an OCI layout tar that also has the table of contents of `docker save`. A manifest
     /// in Docker's format is converted, because podman and skopeo refuse it in a layout. That changes its digest.
     pub fn save(&self, image: &Image, reference: &Reference, writer: impl Write) -> io::Result<()> {
@@ -95,11 +43,6 @@ impl ImageStore {
             self.append_blob(&mut archive, &path(blob), blob)?;
         }
         archive.into_inner()?.flush()
-    }
-
-    fn manifest_blob(&self, image: &Image) -> io::Result<Blob> {
-        let size = std::fs::metadata(self.blob_path(&image.manifest))?.len();
-        Ok(Blob { digest: image.manifest.clone(), size })
     }
 
     fn append_blob(&self, archive: &mut tar::Builder<impl Write>, name: &str, blob: &Blob) -> io::Result<()> {

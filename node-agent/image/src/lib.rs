@@ -38,7 +38,6 @@ pub use arrival::{Arrival, ArrivalError, Claim, Documents};
 pub use compression::Compression;
 pub use config::{ConfigError, ExposedPort, ImageConfig, PortProtocol};
 pub use digest::{Digest, DigestError};
-pub use export::ExportError;
 pub use files::Files;
 pub use gc::{Collected, GarbageError};
 pub use healthcheck::Healthcheck;

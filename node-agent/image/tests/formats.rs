@@ -86,28 +86,6 @@ fn a_root_file_system_becomes_an_image() {
 }
 
 #[test]
-fn what_is_exported_is_received_equal() {
-    let (here, there) = (TestStore::new(), TestStore::new());
-    let image = here.import(&Parts::stored("app:1", small_parts().layers, |l| zstd(&l)).oci_archive());
-    let mut sent = Vec::new();
-    here.store.export(&image, &reference("app:1"), &mut sent).expect("export");
-    let received = there.store.receive(&sent[..], &reference("app:1"), &image.manifest).expect("receive");
-    assert_eq!(received.image, image);
-    let mut again = Vec::new();
-    there.store.export(&image, &reference("app:1"), &mut again).expect("export");
-    assert_eq!(again, sent, "an export is reproducible");
-}
-
-#[test]
-fn another_image_than_the_announced_one_is_not_received() {
-    let test = TestStore::new();
-    let archive = small_parts().oci_archive();
-    let result = test.store.receive(&archive[..], &reference("app:1"), &Digest::of(b"another"));
-    assert!(matches!(result, Err(ImportError::Missing { .. })), "{result:?}");
-    assert!(test.is_empty() && test.is_tidy());
-}
-
-#[test]
 fn of_several_platforms_the_wanted_one_is_taken() {
     let mut foreign = small_parts();
     foreign.config["architecture"] = json!("riscv64");

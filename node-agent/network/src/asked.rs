@@ -11,8 +11,7 @@
 //!
 //! Nothing that came through the tunnel comes here. Else two nodes with old tables could send a packet to each other for ever.
 //!
-//! A VXLAN device can report such addresses, too (`proxy l2miss l3miss`), but it drops the packet, and all ARP messages between nodes:
-//! the answers also that nodes with an earlier agent wait for.
+//! A VXLAN device can report such addresses, too (`proxy l2miss l3miss`), but it drops the packet, and all ARP messages between nodes.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -77,7 +77,6 @@ pub struct IdMap {
     /// The number of ids in the range.
     pub size: u32,
     /// Ids of the container beyond `size`, followed by zeros. See [`IdMap::with_high`].
-    #[serde(default)]
     high: [u32; IdMap::HIGH_MAX],
 }
 
@@ -206,7 +205,6 @@ pub struct Bundle {
     /// The container's cgroup, see [`crate::CgroupRoot::instance`].
     pub cgroup: Cgroup,
     /// What the container is to the other containers of its task.
-    #[serde(default)]
     pub role: Role,
     /// How much output is kept.
     pub logs: LogLimits,
@@ -214,11 +212,9 @@ pub struct Bundle {
     pub files: Vec<SeedFile>,
     /// The link of the node that leads to the container. It is down while the container is frozen because its lease has run out, so
     /// that nobody takes it for alive.
-    #[serde(default)]
     pub link: Option<String>,
     /// A file in memory with further variables, each as `NAME=value` and a NUL byte. They stay out of the bundle's own file,
     /// which is on the disk.
-    #[serde(default)]
     pub secret_env: Option<PathBuf>,
 }
 

@@ -296,7 +296,7 @@ fn cgroup_mounts(
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
-    // Earlier versions don't mount the hierarchy of devices, and a container must have the same mounts on every node.
+    // The hierarchy of devices is the node's business, and a container must have the same mounts on every node.
     let shown = cgroup.hierarchies.iter().filter(|h| h.controllers != [Controller::Devices]);
     let named: Vec<(&Hierarchy, &OsStr)> =
         shown.filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();

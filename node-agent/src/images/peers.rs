@@ -1,16 +1,11 @@
 //! Fetches an image of the cluster from another node. Only the layers that this node lacks are sent.
 
 use super::Images;
-use super::layers::{Fetch, Origin, Peer, PeerError};
+use super::layers::{Fetch, Origin, Peer};
 use super::progress::Progress;
 use anyhow::{Context as _, Result, ensure};
 use container_image::{Digest, Documents, MAX_DOCUMENT_BYTES, Manifest, Platform, Reference};
-use dray_proto::connect::Whom;
-use dray_proto::v1::FetchImageRequest;
-use dray_proto::v1::peer_client::PeerClient;
 use tokio_stream::StreamExt;
-use tokio_util::io::{StreamReader, SyncIoBridge};
-use tonic::Code;
 
 /// Fetches an image from the agent at `holder`. The reference has the image's digest.
 pub(super) async fn fetch(
@@ -21,14 +16,7 @@ pub(super) async fn fetch(
 ) -> Result<()> {
     let digest = reference.digest().context("the image has no digest")?;
     let peer = Peer::new(&images.machine, holder)?;
-    let documents = match documents(&peer, digest).await {
-        Err(error)
-            if error.downcast_ref().is_some_and(|PeerError(status)| status.code() == Code::Unimplemented) =>
-        {
-            return fetch_archive(images, holder, reference, digest).await;
-        }
-        documents => documents?,
-    };
+    let documents = documents(&peer, digest).await?;
     let (origins, unpack) = (&[Origin::Node(peer)], is_run_here(images, digest));
     Fetch { machine: &images.machine, origins, progress, unpack }
         .run(reference, &documents.image(digest)?, documents)
@@ -68,19 +56,4 @@ async fn document(peer: &Peer, digest: &Digest, documents: &mut Documents) -> Re
     ensure!(Digest::of(&bytes) == *digest, "document {digest} is damaged");
     documents.add(bytes.clone());
     Ok(bytes)
-}
-
-/// Fetches the whole image from an agent that is too old to send single layers.
-async fn fetch_archive(images: &Images, holder: &str, reference: &Reference, digest: &Digest) -> Result<()> {
-    let mut peer = PeerClient::new(images.machine.credentials.channel_to(holder, Whom::AnyNode)?);
-    let request = FetchImageRequest { reference: reference.to_string(), digest: digest.to_string() };
-    let chunks = peer.fetch_image(request).await.map_err(PeerError)?.into_inner();
-    let chunks = chunks.map(|chunk| chunk.map(|chunk| chunk.data).map_err(std::io::Error::other));
-    let reader = SyncIoBridge::new(StreamReader::new(chunks));
-    let (reference, digest) = (reference.clone(), digest.clone());
-    images
-        .machine
-        .blocking(move |machine| Ok(machine.images.receive(reader, &reference, &digest)?))
-        .await
-        .map(drop)
 }

@@ -22,7 +22,6 @@ pub(crate) use members::{
 pub(crate) use registry::Registry;
 pub(crate) use shim::{find, live, runtime_id};
 pub(crate) use trees::{disk_bytes, trees, upper_dir};
-pub(crate) use volumes::early::hand_over;
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
     Contents, Home, close_volumes, copy_dir, discard, grow_in_use, home as volume_home, open_volumes,

@@ -1,7 +1,7 @@
 //! The directories that a container writes to on this node's disk.
 
 use super::logs::log_trees;
-use super::volumes::{volume_directories, volumes};
+use super::volumes::volumes;
 use super::{ContainerName, Member, active, runtime_id};
 use crate::machine::Machine;
 use crate::transfer::Archive;
@@ -16,13 +16,11 @@ pub(crate) fn upper_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("writable").join("upper")
 }
 
-/// The directories that a container writes to, each with the name of the archive in which it moves. Volumes that are file
-/// systems of their own aren't among them.
+/// The directories that a container writes to, each with the name of the archive in which it moves. Volumes
+/// aren't among them.
 pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
-    let directories = volume_directories(machine, id)?.into_iter();
-    let directories = directories.map(|(name, directory)| (Archive::Volume(name), directory));
     let files = |member: &Member| (Archive::Files.of(member.companion()), upper_dir(machine, member));
-    let mut trees: Vec<_> = active(machine, id)?.iter().map(files).chain(directories).collect();
+    let mut trees: Vec<_> = active(machine, id)?.iter().map(files).collect();
     trees.sort();
     Ok(trees)
 }

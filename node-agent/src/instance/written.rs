@@ -25,8 +25,7 @@ const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags
 pub(crate) struct Demand {
     #[serde(flatten)]
     pub(crate) needs: Needs,
-    /// The most [`written_bytes`] of one of its containers. Zero if the source is too old to say.
-    #[serde(default)]
+    /// The most [`written_bytes`] of one of its containers.
     pub(crate) written_bytes: u64,
 }
 

@@ -144,7 +144,7 @@ fn disk_bytes(data_dir: &Path) -> Result<u64> {
 
 fn taken_by_volumes(dir: &Path) -> std::io::Result<u64> {
     let taken = |volume: std::io::Result<std::fs::DirEntry>| {
-        // One that an earlier version has made has no image.
+        // One that is still arriving has no image.
         Ok(std::fs::metadata(volume?.path().join("image")).map_or(0, |image| image.blocks() * 512))
     };
     std::fs::read_dir(dir)?.map(taken).sum()

@@ -15,9 +15,7 @@ use container_runtime::{replace_file, replace_file_durably};
 use dray_model::assignment::Assignment;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::fs::Permissions;
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -105,9 +103,9 @@ impl Ledger {
     }
 }
 
-/// Reads a file. An earlier agent may have left it open to others; from now on only root can read it.
+/// Reads a file, if it exists.
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    match std::fs::set_permissions(path, Permissions::from_mode(0o600)).and_then(|()| std::fs::read(path)) {
+    match std::fs::read(path) {
         Ok(bytes) => {
             let content = serde_json::from_slice(&bytes);
             content.map(Some).with_context(|| format!("understand {}", path.display()))
@@ -130,6 +128,7 @@ fn replace(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
 
     fn ledger(dir: &Path) -> Ledger {
         std::fs::create_dir_all(dir.join("run")).unwrap();
@@ -158,8 +157,6 @@ mod tests {
         for name in ["assignment.json", "assignment.new"] {
             std::fs::write(ledger(dir.path()).run_dir.join(name), "null").unwrap();
         }
-        ledger(dir.path()).read().unwrap();
-        assert_eq!(mode("run/assignment.json"), 0o600, "an earlier agent left it open");
         ledger(dir.path()).write(&page()).unwrap();
         assert_eq!(
             (mode("run/assignment.json"), mode("ledger/ledger.json"), mode("ledger")),

@@ -13,7 +13,7 @@ pub(crate) use perform::Parts;
 use crate::clock::unix_ms;
 use crate::contact::Contact;
 use crate::handle::{Incoming, Message, NodeEnds, publish};
-use crate::instance::{hand_over, thaw_all};
+use crate::instance::thaw_all;
 use crate::life;
 use crate::machine::Machine;
 use agent_core::health::{Run, examined};
@@ -143,10 +143,6 @@ impl Node {
 
     /// Accepts a new assignment. It goes to the ledger before anything is done by it.
     async fn accept(&mut self, assignment: Assignment) {
-        let page = assignment.clone();
-        if let Err(error) = self.machine.blocking(move |machine| hand_over(machine, &page)).await {
-            tracing::error!("take over the volumes of an earlier version: {error:#}");
-        }
         let adjusted = adjusted(&self.page.assignment, &assignment, &self.observed);
         self.page.assignment = assignment;
         self.write_ledger().await;

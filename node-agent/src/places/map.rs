@@ -1,6 +1,6 @@
 //! What this node knows of where addresses are. Decides which address the kernel is to send where, and which ones to ask for.
 //!
-//! The leader's assignment names the tasks that move to or from here, and a few nodes; a leader of the first level names everything. Of all
+//! The leader's assignment names the tasks that move to or from here, and a few nodes. Of all
 //! other addresses a scheduler tells those that this node follows. Both say as of which index of the log, and the later word counts.
 
 use dray_model::assignment::Assignment;

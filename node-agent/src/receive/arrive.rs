@@ -21,7 +21,6 @@ use agent_core::versions::{Side as Speaker, Versions, agree};
 use anyhow::{Result, anyhow, ensure};
 use container_checkpoint::preflight::Needs;
 use dray_model::NodeName;
-use dray_model::address::ID_RANGE;
 use dray_model::ids::MigrationId;
 use dray_model::migration::{Side, Step};
 use dray_proto::v1::migrate_request::Message;
@@ -81,11 +80,11 @@ fn check(target: &Target, incoming: &Incoming, start: &MigrateStart) -> Result<N
         "the source sends another task than that of the migration"
     );
     let source = Speaker { node: &incoming.migration.peer, speaks: Versions::only(start.version) };
-    agree(source, Speaker { node: &target.machine.config.name, speaks: Versions::HERE })?;
+    agree(source, Speaker { node: &target.machine.config.name, speaks: crate::transfer::versions() })?;
     let (needs, unmet) = unmet(&target.machine, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "it can't be moved here: {}", unmet.join("; "));
-    let (there, here) = (needs.first_id.unwrap_or(ID_RANGE), target.machine.config.first_id);
+    let (there, here) = (needs.first_id, target.machine.config.first_id);
     ensure!(
         there == here,
         "it can't be moved here: `first_id` is {here} here and {there} on the source; restart the task instead"

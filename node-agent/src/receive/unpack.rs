@@ -4,7 +4,7 @@ use super::budget::most_bytes;
 use crate::failpoint;
 use crate::instance::{
     Home, Member, dump_dir, dump_room, fresh_dir, live, log_dir, members, previous_log_dir, remove_file,
-    runtime_id, trees, upper_dir, volumes,
+    runtime_id, upper_dir, volumes,
 };
 use crate::machine::Machine;
 use crate::transfer::{Archive, Note, Reader};
@@ -81,12 +81,12 @@ pub(crate) fn take(
         Archive::Tmpfs(_) => {
             let ids = machine.root_id(who.ip)?;
             if let Some(had) = who.had_ids.filter(|had| *had != ids) {
-                shift(&root(machine, coming, id, archive)?, had, ids)?;
+                shift(&root(machine, id, archive)?, had, ids)?;
             }
         }
         Archive::Log => ensure_plain(&log_dir(machine, id))?,
         Archive::PreviousLog => ensure_plain(&previous_log_dir(machine, id))?,
-        Archive::Note | Archive::Files | Archive::Volume(_) | Archive::Blocks(_) | Archive::Of(..) => {}
+        Archive::Note | Archive::Files | Archive::Blocks(_) | Archive::Of(..) => {}
     }
     Ok(Taken::Files(files))
 }
@@ -94,7 +94,7 @@ pub(crate) fn take(
 /// Begins to write an archive.
 fn open(machine: &Machine, coming: &Coming, id: &Member, archive: &Archive) -> Result<Files> {
     let Archive::Blocks(name) = archive else {
-        let root = root(machine, coming, id, archive)?;
+        let root = root(machine, id, archive)?;
         let tree = Tree::open(&root)?.only(allowed(machine, coming.who, id, archive)?);
         return Ok(Files::Tree(tree.limited(most(machine, &coming.needs, archive)?)));
     };
@@ -114,7 +114,7 @@ fn allowed(machine: &Machine, who: Who, id: &Member, archive: &Archive) -> Resul
         }
         Archive::Tmpfs(_) => (Purpose::Data, vec![on_source]),
         // A volume outlives images, and keeps the files of their users. Its mount translates all ids.
-        Archive::Volume(_) | Archive::Blocks(_) => (Purpose::Data, vec![(0, u32::MAX)]),
+        Archive::Blocks(_) => (Purpose::Data, vec![(0, u32::MAX)]),
         Archive::Note | Archive::Checkpoint | Archive::Log | Archive::PreviousLog | Archive::Of(..) => {
             (Purpose::Records, vec![(0, 1)])
         }
@@ -138,12 +138,9 @@ fn most(machine: &Machine, needs: &Needs, archive: &Archive) -> Result<u64> {
         Archive::Note => NOTE_BYTES_MAX,
         Archive::Checkpoint => most_bytes(needs.memory_bytes).min(dump_room(machine)?),
         Archive::Tmpfs(_) => most_bytes(needs.memory_bytes),
-        Archive::Files
-        | Archive::Log
-        | Archive::PreviousLog
-        | Archive::Volume(_)
-        | Archive::Blocks(_)
-        | Archive::Of(..) => most_bytes(needs.disk_bytes),
+        Archive::Files | Archive::Log | Archive::PreviousLog | Archive::Blocks(_) | Archive::Of(..) => {
+            most_bytes(needs.disk_bytes)
+        }
     })
 }
 
@@ -199,25 +196,14 @@ fn shift_one(path: &Path, from: u32, to: u32) -> Result<Metadata> {
 }
 
 /// The empty directory into which an archive is written. The restore looks for it there.
-fn root(machine: &Machine, coming: &Coming, id: &Member, archive: &Archive) -> Result<PathBuf> {
+fn root(machine: &Machine, id: &Member, archive: &Archive) -> Result<PathBuf> {
     let dir = match archive {
         Archive::Note | Archive::Checkpoint => dump_dir(machine, id),
         Archive::Files => upper_dir(machine, id),
         // The shim opens its log only when everything has arrived.
         Archive::Log => log_dir(machine, id),
         Archive::PreviousLog => previous_log_dir(machine, id),
-        Archive::Volume(name) if !coming.volumes.is_empty() => {
-            // On the source it is a directory still. From now on it has a file system of its own.
-            let (home, size_bytes) = volume(machine, coming, name)?;
-            home.make(size_bytes)?;
-            return Ok(home.files());
-        }
         Archive::Blocks(name) | Archive::Of(name, _) => bail!("the {name} is no directory"),
-        Archive::Volume(_) => {
-            // The volume was made, empty, together with the container that mounts it.
-            let known = trees(machine, &coming.id)?.into_iter().find(|(known, _)| known == archive);
-            return Ok(known.with_context(|| format!("there is no {archive} here"))?.1);
-        }
         Archive::Tmpfs(path) => {
             let (_, state) = live(machine, id)?;
             let external = state.externals.iter().find(|external| external.path == *path);

@@ -39,13 +39,7 @@ pub(super) async fn carry(
     source.frozen.waited(id, began.elapsed());
     let flows = flows.await.context("a worker panicked")??;
     let companions = companions(source, subject)?;
-    let note = Note {
-        frozen_us: dumped.frozen_us,
-        health: recall(&source.machine, id),
-        flows,
-        companions,
-        busy_loopback: true,
-    };
+    let note = Note { frozen_us: dumped.frozen_us, health: recall(&source.machine, id), flows, companions };
     let dumps: Vec<_> = subject
         .all()
         .map(|one| (Archive::Checkpoint.of(one.member.companion()), one.spec.images.clone()))

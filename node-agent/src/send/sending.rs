@@ -17,14 +17,13 @@ use super::stream::Stream;
 use super::subject::Subject;
 use super::throttle::{Throttle, lift_throttle};
 use super::trees::Trees;
-use super::{Source, thaw, version};
+use super::{Source, thaw};
 use crate::clock::unix_us;
 use crate::failpoint;
 use crate::transfer::CHUNK_BYTES;
 use agent_core::Event;
 use agent_core::connections::Connections;
 use agent_core::converge::{Converge, Rules};
-use agent_core::versions::PAGES_OF_FILES;
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::dirty::{Engine, Tracker};
 use container_checkpoint::preflight::deferred::DeferringPorts;
@@ -201,8 +200,7 @@ impl Sending<'_> {
         let known = self.source.learnt.of(&self.id.task, &self.order.to);
         let tracker = |engine, one: &Subject| {
             let tracker = Tracker::new(engine, one.spec.freezer.clone());
-            let is_understood = self.order.migration.is_some() && self.stream.version >= PAGES_OF_FILES;
-            if is_understood { tracker.with_files() } else { tracker }
+            if self.order.migration.is_some() { tracker.with_files() } else { tracker }
         };
         let track =
             |engine| self.subject.all().map(|one| (one.member.number, tracker(engine, one))).collect();
@@ -303,9 +301,6 @@ impl Sending<'_> {
         let node = &self.source.machine.config.name;
         let carry = async {
             failpoint::reach(node, "source-frozen").await?;
-            version::check_dump(self.stream.version, &self.order.to, &self.subject.spec.images)?;
-            let upper = crate::instance::upper_dir(&self.source.machine, self.id);
-            version::check_renamed(self.stream.version, &self.order.to, &upper)?;
             let figures = carry::carry(self.source, &self.subject, &self.stream, dumped).await?;
             failpoint::reach(node, "source-sent").await?;
             anyhow::Ok(figures)

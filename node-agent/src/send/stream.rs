@@ -4,7 +4,6 @@ use super::subject::Subject;
 use super::{Source, version};
 use crate::machine::Machine;
 use crate::transfer::{Item, Outbox};
-use agent_core::versions::Versions;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
@@ -37,7 +36,7 @@ pub(super) struct Stream {
     /// Takes everything for the target.
     pub(super) outbox: Outbox,
     /// The version of the transfer protocol that both sides speak.
-    pub(super) version: u32,
+    version: u32,
     answers: Arc<Mutex<Answers>>,
     lanes: Arc<Mutex<Vec<Lane>>>,
     /// Why the target has ended the stream, if it has.
@@ -87,7 +86,7 @@ impl Stream {
         let mut target = PeerClient::new(channel);
         let offer = target.offer(OfferRequest { needs: needs.clone().into() }).await.map_err(refused)?;
         let here = &source.machine.config.name;
-        let version = version::choose(here, &migration.peer, offer.get_ref(), &subject.report)?;
+        let version = version::choose(here, &migration.peer, offer.get_ref())?;
         let limit = migration.terms.bandwidth_bytes_per_s;
         let first = first(migration, needs, version);
         let (outbox, messages) = Outbox::new(first, source.pacer.limited(limit), cancel);
@@ -105,7 +104,7 @@ impl Stream {
         // The first message only fills the place of a migration's start.
         let messages = Box::pin(messages.skip(1));
         let answers = Box::pin(ReceiverStream::new(answers));
-        (Stream::with(outbox, Versions::HERE.newest, answers), messages, answer)
+        (Stream::with(outbox, crate::transfer::versions().newest, answers), messages, answer)
     }
 
     fn with(outbox: Outbox, version: u32, answers: Answers) -> Stream {

@@ -119,7 +119,7 @@ impl Subject {
         let needs = Needs {
             memory_bytes,
             checkpoint_bytes: checkpoint_bytes(&self.report, terms.engine),
-            first_id: Some(machine.config.first_id),
+            first_id: machine.config.first_id,
             ..needs
         };
         let written_bytes = self.all().map(|one| written_bytes(machine, &one.member)).max().unwrap_or(0);

@@ -1,13 +1,13 @@
-//! Gives container images to other nodes, and takes them from users.
+//! Takes container images from users, and streams image data in chunks.
 
 use super::{Answers, failed};
 use crate::clock::unix_ms;
 use crate::images::{self, Images};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
-use container_image::{Digest, ImageConfig, ImportError, ImportOptions, Imported, Reference};
+use container_image::{ImageConfig, ImportError, ImportOptions, Imported, Reference};
 use dray_proto::v1::import_image_request::Message;
-use dray_proto::v1::{FetchImageRequest, Image, ImageChunk, ImportImageRequest, ImportImageResponse};
+use dray_proto::v1::{Image, ImageChunk, ImportImageRequest, ImportImageResponse};
 use std::collections::BTreeSet;
 use std::io::{Error, Read, Seek, Write};
 use tokio::sync::mpsc;
@@ -18,17 +18,6 @@ use tonic::{Status, Streaming};
 
 /// How many bytes go into one message.
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
-
-/// Sends an image as an archive with an OCI image layout.
-pub(super) fn fetch(images: &Images, request: FetchImageRequest) -> Result<Answers<ImageChunk>, Status> {
-    let malformed = |what: &str| Status::invalid_argument(format!("{what} is malformed"));
-    let reference: Reference = request.reference.parse().map_err(|_| malformed("reference"))?;
-    let digest: Digest = request.digest.parse().map_err(|_| malformed("digest"))?;
-    let machine = images.machine.clone();
-    let image =
-        machine.images.image(&digest).map_err(|_| Status::not_found(format!("no image {reference} here")))?;
-    Ok(chunks_of(move |writer| Ok(machine.images.export(&image, &reference, writer)?)))
-}
 
 /// Sends what a function writes on a thread of its own.
 pub(super) fn chunks_of(

@@ -36,9 +36,9 @@ use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
 use dray_proto::v1::{
     CheckpointChunk, ConnectionsRequest, ConnectionsResponse, ContactRequest, ContactResponse,
     CopyVolumeRequest, CopyVolumeResponse, ExecRequest, ExecResponse, ExportVolumeRequest,
-    FetchCheckpointRequest, FetchImageRequest, ForwardRequest, ForwardResponse, ImageChunk,
-    ImportCheckpointRequest, ImportCheckpointResponse, ImportImageRequest, ImportImageResponse, LogsRequest,
-    LogsResponse, MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest, PagesResponse,
+    FetchCheckpointRequest, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
+    ImportCheckpointResponse, ImportImageRequest, ImportImageResponse, LogsRequest, LogsResponse,
+    MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest, PagesResponse,
     PreflightRequest, PreflightResponse, StoreVolumeRequest, StoreVolumeResponse, TaskConnections,
     VolumeChunk,
 };
@@ -131,7 +131,6 @@ impl Peer for Agent {
     type MigrateStream = Answers<MigrateResponse>;
     type MigrateLaneStream = Answers<MigrateResponse>;
     type PagesStream = Answers<PagesResponse>;
-    type FetchImageStream = Answers<ImageChunk>;
     type FetchCheckpointStream = Answers<CheckpointChunk>;
     type ExportCheckpointStream = Answers<CheckpointChunk>;
     type CopyVolumeStream = Answers<CopyVolumeResponse>;
@@ -162,14 +161,6 @@ impl Peer for Agent {
     ) -> Result<Response<Self::PagesStream>, Status> {
         let target = node(&request)?;
         send::lend_pages(self.source.clone(), target, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn fetch_image(
-        &self,
-        request: Request<FetchImageRequest>,
-    ) -> Result<Response<Self::FetchImageStream>, Status> {
-        node(&request)?;
-        image::fetch(&self.images, request.into_inner()).map(Response::new)
     }
 
     async fn import_image(

@@ -25,7 +25,7 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn answer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
     let unmet = machine.blocking(move |machine| unmet(machine, &request.needs)).await;
     let (_, unmet) = unmet.map_err(|error| failed(&error))?;
-    let Versions { oldest, newest } = Versions::HERE;
+    let Versions { oldest, newest } = crate::transfer::versions();
     let versions = Some(TransferVersions { oldest, newest });
     Ok(OfferResponse { findings: unmet.iter().map(lack).collect(), versions })
 }
@@ -42,7 +42,7 @@ pub(super) async fn ask(machine: &Machine, target: &NodeName, address: &str, loo
             .map_err(|status| anyhow::anyhow!("{}", dray_proto::status::of_agent(&status)))?
             .into_inner())
     };
-    findings(asked.await, |offer| choose_version(&machine.config.name, target, offer, &look.report))
+    findings(asked.await, |offer| choose_version(&machine.config.name, target, offer))
 }
 
 /// `choose` chooses a version of the transfer protocol, or says why there is none.

@@ -18,7 +18,7 @@ use tonic::Status;
 
 /// What a look at a task has found.
 pub(super) struct Look {
-    pub(super) report: Report,
+    report: Report,
     blockers: Vec<Blocker>,
     pub(super) demand: Demand,
 }

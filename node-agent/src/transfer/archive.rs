@@ -23,18 +23,15 @@ use tokio::sync::mpsc;
 pub(crate) struct Note {
     /// When the source froze the container, in Unix µs.
     pub(crate) frozen_us: u64,
-    /// What the container's probes have said. Missing if an older agent sends the container.
+    /// What the container's probes have said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) health: Option<Record>,
-    /// Its connections to and from the outside, and on which nodes they hang. An older agent sends none.
+    /// Its connections to and from the outside, and on which nodes they hang.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) flows: Vec<Flow>,
     /// The containers beside the main one, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) companions: BTreeMap<String, CompanionNote>,
-    /// Always set. An older target closes the task's loopback link during the restore only if this is set.
-    #[serde(default, skip_serializing_if = "dray_model::is_default")]
-    pub(crate) busy_loopback: bool,
 }
 
 /// What the target must know of a container beside the main one.
@@ -67,9 +64,7 @@ pub(crate) enum Archive {
     PreviousLog,
     /// The content of the tmpfs that the container has at this path.
     Tmpfs(PathBuf),
-    /// The content of the task's volume with this name, if that is a directory.
-    Volume(String),
-    /// The blocks of the task's volume with this name, if that is a file system of its own.
+    /// The blocks of the task's volume with this name.
     Blocks(String),
     /// A part of the companion with this name. All other archives belong to the main container, or to the whole task.
     Of(String, Box<Archive>),
@@ -109,7 +104,6 @@ impl fmt::Display for Archive {
             Archive::Log => f.write_str("log"),
             Archive::PreviousLog => f.write_str("previous log"),
             Archive::Tmpfs(path) => write!(f, "tmpfs:{}", path.display()),
-            Archive::Volume(name) => write!(f, "volume:{name}"),
             Archive::Of(name, part) => write!(f, "container:{name}:{part}"),
             Archive::Blocks(name) => write!(f, "blocks:{name}"),
         }
@@ -121,7 +115,6 @@ impl std::str::FromStr for Archive {
     fn from_str(name: &str) -> Result<Self> {
         match name.split_once(':') {
             Some(("tmpfs", path)) => Ok(Archive::Tmpfs(path.into())),
-            Some(("volume", name)) => Ok(Archive::Volume(name.into())),
             Some(("blocks", name)) => Ok(Archive::Blocks(name.into())),
             Some(("container", rest)) => match rest.split_once(':') {
                 Some((companion, part)) if !part.starts_with("container:") => {
@@ -230,7 +223,7 @@ mod tests {
     #[test]
     fn names_of_archives_survive_the_wire() {
         let tmpfs = Archive::Tmpfs("/dev/shm".into());
-        let trees = [Archive::Files, Archive::Log, Archive::PreviousLog, Archive::Volume("data".into())];
+        let trees = [Archive::Files, Archive::Log, Archive::PreviousLog, Archive::Blocks("data".into())];
         for archive in trees.into_iter().chain([Archive::Note, Archive::Checkpoint, tmpfs]) {
             assert_eq!(archive.to_string().parse::<Archive>().unwrap(), archive);
         }

@@ -22,6 +22,8 @@ pub(crate) use coding::{Pages, decode, encode, ranges, runs};
 pub(crate) use outbox::{Item, Outbox, Pacer, payload};
 pub(crate) use progress::{Transfers, Watched};
 
+use agent_core::versions::{TRANSFER_PROTOCOL, Versions};
+
 /// The most bytes of content that one message may have.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// How many items may wait for the encoder.
@@ -45,4 +47,9 @@ pub(crate) fn process_number(container: u32, pid: u32) -> u32 {
 /// The reverse of [`process_number`].
 pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
     (process >> PID_BITS, process & ((1 << PID_BITS) - 1))
+}
+
+/// The versions of the transfer protocol that this agent speaks.
+pub(crate) fn versions() -> Versions {
+    Versions { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
 }

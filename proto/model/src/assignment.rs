@@ -32,7 +32,6 @@ pub struct Assignment {
     /// Checkpoints it should take or keep.
     pub checkpoints: BTreeMap<CheckpointName, CheckpointAssignment>,
     /// Volumes on its disk for which it has to do something beside running their tasks.
-    #[serde(default)]
     pub volumes: BTreeMap<VolumeDir, VolumeDuty>,
 }
 
@@ -63,16 +62,13 @@ pub struct TaskAssignment {
     /// What its container is made from instead of the image, until it has run.
     pub restore: Option<CheckpointName>,
     /// All volumes of its slot, also those that its template doesn't use: they move with it.
-    #[serde(default)]
     pub volumes: Vec<VolumeAssignment>,
     /// Whether it has ended for good: it is never started again at this epoch, whatever is left of it here.
-    #[serde(default)]
     pub ended: bool,
     /// Whether a user wants its container frozen. This holds only for the run that `restarts` counts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     /// Who reaches it, and whom it reaches.
-    #[serde(default)]
     pub network: NetworkPolicy,
 }
 
@@ -171,7 +167,6 @@ pub struct ImageAssignment {
     /// Peer addresses of nodes that have it.
     pub holders: Vec<SocketAddr>,
     /// Nothing needs it any more: the node drops it.
-    #[serde(default)]
     pub surplus: bool,
 }
 
@@ -231,7 +226,6 @@ pub struct AssignmentDiff {
     /// `None`: removed.
     pub checkpoints: BTreeMap<CheckpointName, Option<CheckpointAssignment>>,
     /// `None`: removed.
-    #[serde(default)]
     pub volumes: BTreeMap<VolumeDir, Option<VolumeDuty>>,
 }
 

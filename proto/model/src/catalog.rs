@@ -14,7 +14,6 @@ pub struct Catalog {
     /// By underlay address.
     pub nodes: BTreeMap<Ipv4Addr, Node>,
     /// The last log entry that it takes into account.
-    #[serde(default)]
     pub index: u64,
 }
 
@@ -26,7 +25,6 @@ pub struct Node {
     /// The key by which to encrypt what is sent to its tasks. Empty: none.
     pub public_key: String,
     /// The largest packet that it takes from another node's task, in bytes. Zero: it doesn't say.
-    #[serde(default)]
     pub mtu: u32,
 }
 
@@ -51,7 +49,6 @@ pub struct Member {
     /// Whether it can serve, and isn't about to end.
     pub ready: bool,
     /// Whether its container is gone, and no other one runs yet. Who was connected to it waits for nobody.
-    #[serde(default)]
     pub gone: bool,
 }
 

@@ -155,7 +155,7 @@ pub struct Amounts {
     pub memory_bytes: u64,
     /// Processes and threads.
     pub pids: u64,
-    /// Bytes on the disk that volumes may take. Earlier versions don't know that.
+    /// Bytes on the disk that volumes may take.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub disk_bytes: u64,
 }

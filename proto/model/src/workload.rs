@@ -25,7 +25,7 @@ pub struct Workload {
     pub created_ms: u64,
     /// Whether it goes away once its tasks have ended.
     pub deleting: bool,
-    /// Whether its volumes go with it. Earlier versions don't know that.
+    /// Whether its volumes go with it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub discards_volumes: bool,
     /// The update that is under way.

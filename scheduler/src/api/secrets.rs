@@ -125,7 +125,7 @@ impl Api {
         };
         let (one, other) = (self.cluster.id(), other.id);
         let message = format!(
-            "schedulers {one} and {other} don't have the same secrets.key: upgrade all, give them the same file, and restart them (docs/secrets.md)"
+            "schedulers {one} and {other} don't have the same secrets.key: give them the same file, and restart them (docs/secrets.md)"
         );
         Err(with_reason(Code::FailedPrecondition, "SecretsKey", message))
     }

@@ -56,7 +56,7 @@ impl Api {
         if violations.is_empty() { Ok(warnings) } else { Err(Invalid { violations }.into()) }
     }
 
-    /// The first answer of a node. Agents of earlier versions don't know the question.
+    /// The first answer of a node.
     async fn ask_holders(&self, Question { request, holders }: Question) -> Option<CheckContainerResponse> {
         let mut asked = FuturesUnordered::new();
         for (turn, (node, address)) in (0..).zip(holders) {

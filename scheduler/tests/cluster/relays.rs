@@ -72,7 +72,6 @@ impl Peer for FakePeer {
     type MigrateStream = Boxed<wire::MigrateResponse>;
     type MigrateLaneStream = Boxed<wire::MigrateResponse>;
     type PagesStream = Boxed<wire::PagesResponse>;
-    type FetchImageStream = Boxed<wire::ImageChunk>;
     type FetchCheckpointStream = Boxed<wire::CheckpointChunk>;
     type ExportCheckpointStream = Boxed<wire::CheckpointChunk>;
     type CopyVolumeStream = Boxed<wire::CopyVolumeResponse>;
@@ -137,13 +136,6 @@ impl Peer for FakePeer {
         &self,
         _: Request<Streaming<wire::StoreVolumeRequest>>,
     ) -> Result<Response<wire::StoreVolumeResponse>, Status> {
-        not_here()
-    }
-
-    async fn fetch_image(
-        &self,
-        _: Request<wire::FetchImageRequest>,
-    ) -> Result<Response<Self::FetchImageStream>, Status> {
         not_here()
     }
 

@@ -15,7 +15,7 @@ use dray_proto::v1::registries_client::RegistriesClient;
 use dray_proto::v1::{CopyImageRequest, Image, ImageNews, ImageProgress, PullRequest, SearchRequest};
 use serde_json::json;
 use std::time::{Duration, Instant};
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 /// How often progress is printed where there is no terminal.
 const PROGRESS_LINE_PERIOD: Duration = Duration::from_secs(5);
@@ -104,8 +104,6 @@ pub(crate) async fn ensure(
     let request = PullRequest { reference: image.into(), if_missing, ..PullRequest::default() };
     let Err(error) = pull_one(client, &request, out).await else { return Ok(()) };
     match error.downcast_ref() {
-        // An older scheduler can't pull. It refuses the workload if the image is missing.
-        Some(CallError::Refused(refusal)) if refusal.0.code() == Code::Unimplemented => {}
         Some(CallError::Refused(refusal)) if details(&refusal.0).reason == "NoNodeYet" => {
             out.warning(format_args!(
                 "there is no node yet; run `clusterctl image pull {image}` when there is one"

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The scans look at private anonymous memory, stacks and heaps included, and at memory that processes share without a file
-//! ([`shared`]). If the target can take them ([`Tracker::with_files`]), they also look at the pages that a process has
+//! ([`shared`]). In a migration ([`Tracker::with_files`]), they also look at the pages that a process has
 //! written to in private mappings of files. This memory can be *carried* past CRIU ([`crate::withhold`]). CRIU carries the
 //! rest, such as huge pages.
 //!

@@ -3,7 +3,7 @@
 //! CRIU runs as the node's root and believes its images. But they come from another node, or from a file that a user has imported.
 //! So the guard refuses images that ask for more than a container of this node would have if it were started here.
 //!
-//! A task may have been started by an earlier version of Dray, or on another kernel, and then lacks some of this node's
+//! A task may have been started on another kernel, or before a rolling upgrade, and then lacks some of this node's
 //! restrictions. The guard can't tell such a task from a forged one. It writes the restrictions into the images, see [`Tightened`].
 //!
 //! Some things need no check. A restored process sets its own priority, `oom_score_adj` and security label, and all limits but that
@@ -31,7 +31,6 @@ use thiserror::Error;
 use crate::locks::HeldLock;
 use crate::restore::RestoreSpec;
 use images::Images;
-pub(crate) use processes::NET_RAW;
 
 /// What this node grants to a container, beside the mounts of its [`RestoreSpec`]. Nothing of it may come from the source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,12 +70,6 @@ pub enum Tightened {
     /// The processes keep their seccomp filters, and get this node's as well.
     #[error("it gets this node's seccomp filter in addition to its own")]
     Filter,
-    /// Earlier versions gave `CAP_NET_RAW` to every container.
-    #[error("it loses the capability NET_RAW")]
-    RawSockets,
-    /// Earlier versions mapped no ids beyond 65535.
-    #[error("it gets the user ids beyond 65535 that its image uses")]
-    HighIds,
     /// A mount now hides this path, or makes it read-only.
     #[error("{0} becomes hidden or read-only")]
     Covered(PathBuf),

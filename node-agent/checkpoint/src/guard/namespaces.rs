@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use super::images::Images;
 use super::processes::Process;
 use super::wire::{Malformed, Message};
-use super::{GuardError, Tightened, require};
+use super::{GuardError, require};
 use crate::manifest::Shares;
 
 const INVENTORY_VERSION: u32 = 1;
@@ -106,26 +106,14 @@ fn check_same(
 
 fn admit_ids(images: &mut Images<'_>, namespace: u32, granted: &[[u32; 3]]) -> Result<(), GuardError> {
     let image = images.read(&format!("userns-{namespace}"))?;
-    let mut maps = image.first()?;
+    let maps = image.first()?;
     let found = [extents(&maps, ID_MAPS[0])?, extents(&maps, ID_MAPS[1])?];
-    let are = |wanted: &[[u32; 3]]| found.iter().all(|map| map.iter().eq(BTreeSet::from_iter(wanted)));
-    if are(granted) {
-        return Ok(());
-    }
-    let base = granted.iter().map(|[_, on_node, _]| *on_node).min().unwrap_or_default();
-    let in_one_piece = [0, base, granted.iter().map(|[_, _, count]| count).sum()];
-    require!(are(&[in_one_piece]), "the container has other user or group ids than this node gives to it");
-    ID_MAPS.into_iter().for_each(|map| maps.set_bytes(map, granted.iter().map(encode_extent)));
-    images.tighten(&image, &[maps], [Tightened::HighIds])
+    let is_granted = found.iter().all(|map| map.iter().eq(BTreeSet::from_iter(granted)));
+    require!(is_granted, "the container has other user or group ids than this node gives to it");
+    Ok(())
 }
 
 fn extents(maps: &Message<'_>, map: u32) -> Result<BTreeSet<[u32; 3]>, Malformed> {
     let numbers = |extent: Message<'_>| Ok([extent.number(1)?, extent.number(2)?, extent.number(3)?]);
     maps.messages(map).map(|extent| numbers(extent?)).collect()
-}
-
-fn encode_extent(numbers: &[u32; 3]) -> Vec<u8> {
-    let mut extent = Message::default();
-    (1..).zip(numbers).for_each(|(field, number)| extent.set_numbers(field, [*number]));
-    extent.encode()
 }

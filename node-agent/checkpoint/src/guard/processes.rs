@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use super::images::Images;
 use super::wire::Message;
-use super::{Grant, GuardError, Tightened, require};
+use super::{Grant, GuardError, require};
 
 const TREE_PID: u32 = 1;
 const TREE_PARENT: u32 = 2;
@@ -36,7 +36,7 @@ const CREDENTIALS_CAPABILITIES: [u32; 5] = [9, 10, 11, 12, 19];
 const ZOMBIE: u32 = 2;
 
 /// The bit of `CAP_NET_RAW`.
-pub(crate) const NET_RAW: u32 = 1 << 13;
+pub(super) const NET_RAW: u32 = 1 << 13;
 
 /// A process in the images.
 pub(super) struct Process {
@@ -82,7 +82,7 @@ fn admit_thread(
     number: u32,
 ) -> Result<Option<Thread>, GuardError> {
     let image = images.read(&format!("core-{number}"))?;
-    let mut core = image.first()?;
+    let core = image.first()?;
     if number == pid {
         let task = core.message(CORE_TASK)?;
         if task.number(TASK_STATE)? == ZOMBIE {
@@ -90,19 +90,10 @@ fn admit_thread(
         }
         check_task(&task, grant, pid)?;
     }
-    let mut thread = core.message(CORE_THREAD)?;
+    let thread = core.message(CORE_THREAD)?;
     let (seccomp_mode, first_filter) =
         (thread.number(THREAD_SECCOMP_MODE)?, thread.number(THREAD_SECCOMP_FILTER)?);
-    let mut credentials = thread.message(THREAD_CREDENTIALS)?;
-    let is_changed = grant.capabilities & u64::from(NET_RAW) == 0 && take_net_raw(&mut credentials)?;
-    check_credentials(&credentials, grant, pid)?;
-    if is_changed {
-        let credentials = credentials.encode();
-        thread.set_bytes(THREAD_CREDENTIALS, [credentials]);
-        let thread = thread.encode();
-        core.set_bytes(CORE_THREAD, [thread]);
-        images.tighten(&image, &[core], [Tightened::RawSockets])?;
-    }
+    check_credentials(&thread.message(THREAD_CREDENTIALS)?, grant, pid)?;
     Ok(Some(Thread { seccomp_mode, first_filter }))
 }
 
@@ -115,20 +106,6 @@ fn check_task(task: &Message<'_>, grant: &Grant, pid: u32) -> Result<(), GuardEr
     let (most, granted) = (limit.map_or(Ok(u64::MAX), |limit| limit?.long(LIMIT_HARD))?, grant.open_files);
     require!(most <= granted, "process {pid} may open {most} files, but the container only {granted}");
     Ok(())
-}
-
-/// Takes `CAP_NET_RAW` out of all sets. Returns whether one had it.
-fn take_net_raw(credentials: &mut Message<'_>) -> Result<bool, GuardError> {
-    let mut had = false;
-    for set in CREDENTIALS_CAPABILITIES {
-        let mut words = credentials.numbers(set)?;
-        if let Some(low) = words.first_mut().filter(|low| **low & NET_RAW != 0) {
-            *low &= !NET_RAW;
-            credentials.set_numbers(set, words);
-            had = true;
-        }
-    }
-    Ok(had)
 }
 
 fn check_credentials(credentials: &Message<'_>, grant: &Grant, pid: u32) -> Result<(), GuardError> {

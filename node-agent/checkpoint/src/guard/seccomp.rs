@@ -1,7 +1,7 @@
 //! Sees to it that every thread gets this node's seccomp filters.
 //!
 //! The kernel asks all filters of a thread and takes the strictest answer. So it doesn't matter which other filters a thread has:
-//! those of an earlier version of Dray, its program's own, or forged ones. Where one of ours is missing, it is added as the oldest
+//! those of another node, its program's own, or forged ones. Where one of ours is missing, it is added as the oldest
 //! filter. Of two error numbers the kernel takes that of the newer filter, so calls that were refused before fail as before.
 //!
 //! CRIU's `seccomp.proto` is one list of all filters. Each names the filter that is installed after it.

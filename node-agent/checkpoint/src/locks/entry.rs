@@ -18,14 +18,6 @@ pub struct Lock {
     pub last: Option<u64>,
 }
 
-impl Lock {
-    /// Whether CRIU may lose the lock when it restores the container.
-    #[must_use]
-    pub fn may_be_lost(&self) -> bool {
-        self.kind == Kind::Posix
-    }
-}
-
 /// How a lock was taken, and thereby to whom it belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

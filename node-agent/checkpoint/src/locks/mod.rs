@@ -16,14 +16,13 @@
 //! makes the restore fail: a program that believes to hold a lock and doesn't would destroy its data.
 
 mod entry;
-mod images;
 mod take;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread::{self, JoinHandle};
 
 use serde::{Deserialize, Serialize};
@@ -130,15 +129,6 @@ fn held(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
         }
     }
     Ok(found)
-}
-
-/// The locks that a checkpoint's processes held: those in its description, or in CRIU's images if an earlier version of Dray
-/// has written the description.
-///
-/// # Errors
-/// When CRIU's list can't be read.
-pub(crate) fn of_checkpoint(described: Vec<HeldLock>, images: &Path) -> Result<Vec<HeldLock>, LockError> {
-    if described.is_empty() { images::listed(images) } else { Ok(described) }
 }
 
 /// Has the processes of a restored container, none of which has run yet, take again those of these locks that they lack.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::diag::UnixSocket;
 use super::facts::{Descriptor, Device, Facts, Mapping, Mount, Process, SocketFacts};
-use super::report::{Blocker, Condition, Name, Object};
+use super::report::{Blocker, Condition, Object};
 use crate::dump::GHOST_BYTES;
 use crate::locks;
 pub(super) use conditions::QUEUED_SIGNALS_MAX;
@@ -250,12 +250,6 @@ fn not_accepted(process: &Process, fd: &Descriptor, facts: &Facts) -> Option<Blo
     let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.file.1)?;
     let (address, connections) = (waiting.address, waiting.connections);
     Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
-}
-
-/// A process with a file lock that CRIU may lose.
-pub(super) fn locker(processes: &[Process]) -> Option<Name> {
-    let may_lose = |fd: &Descriptor| fd.locks.iter().any(|entry| entry.lock.may_be_lost());
-    processes.iter().find(|process| process.descriptors.iter().any(may_lose)).map(|one| one.name.clone())
 }
 
 /// The files that processes of the container have open, and processes outside of it have locked.

@@ -125,7 +125,6 @@ fn report(facts: &Facts, mounts: &[PathBuf]) -> Report {
         huge_bytes: sum(|process| process.huge_bytes),
         ghost_bytes: judge::ghost_bytes(&facts.processes),
         bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
-        locker: judge::locker(&facts.processes),
         deferring: descriptors.filter_map(|fd| Some(fd.deferring?.port)).collect(),
     }
 }

@@ -34,8 +34,6 @@ pub struct Report {
     pub ghost_bytes: u64,
     /// A process that runs a 32-bit program, if there is one.
     pub bits32: Option<Name>,
-    /// A process with a file lock that CRIU may lose, if there is one. Older agents don't give such a lock back.
-    pub locker: Option<Name>,
     /// The ports of the listeners that have `TCP_DEFER_ACCEPT`.
     pub deferring: BTreeSet<u16>,
 }

@@ -22,7 +22,6 @@ impl Report {
         self.ghost_bytes += other.ghost_bytes;
         self.deferring.extend(other.deferring);
         self.bits32 = self.bits32.take().or(other.bits32);
-        self.locker = self.locker.take().or(other.locker);
     }
 }
 

@@ -27,13 +27,12 @@ pub struct Needs {
     pub bits32: Option<Name>,
     /// How many bytes of disk space its files need.
     pub disk_bytes: u64,
-    /// How many bytes the checkpoint takes in the run directory. Zero if the source is too old to say.
-    #[serde(default)]
+    /// How many bytes the checkpoint takes in the run directory.
     pub checkpoint_bytes: u64,
     /// The version of the source's CRIU.
     pub criu: String,
-    /// Where the user ids of containers begin on the source. `None` if the source is too old to say.
-    pub first_id: Option<u32>,
+    /// Where the user ids of containers begin on the source.
+    pub first_id: u32,
 }
 
 /// What a target has.
@@ -68,7 +67,7 @@ impl Needs {
             disk_bytes,
             checkpoint_bytes: 0,
             criu: criu.to_owned(),
-            first_id: None,
+            first_id: 0,
         }
     }
 

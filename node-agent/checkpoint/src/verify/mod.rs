@@ -124,7 +124,6 @@ impl Noting {
 
 /// The target's half: what the frozen container had, and the restored container.
 pub(crate) struct Expected {
-    /// Empty if an earlier version of Dray has dumped the container.
     had: Snapshot,
     container: Container,
     early: Option<Meanwhile<Look>>,
@@ -164,7 +163,7 @@ impl Expected {
     }
 
     fn is_compared(&self, verify: Verify) -> bool {
-        verify != Verify::Security && !self.had.is_empty()
+        verify != Verify::Security
     }
 
     /// Checks the sandbox, carries, and compares. CRIU must be done with the container, which must be frozen.

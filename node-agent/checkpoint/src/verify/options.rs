@@ -218,7 +218,7 @@ mod tests {
                 note(&Socket::of(fd.as_fd()).unwrap(), Subject::Container, Side::Source, &mut noted);
                 let always = ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
                 assert!(noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)), "{noted:?}");
-                assert!(!noted.is_empty());
+                assert!(noted.facts(Row::SocketOptions).next().is_some());
             }
         }
     }

@@ -12,7 +12,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::Row;
-use crate::guard::{NET_RAW, Tightened};
+use crate::guard::Tightened;
 
 /// The snapshot's name within the directory of the images. CRIU ignores the file.
 pub(crate) const FILE: &str = "dray-snapshot.json";
@@ -66,10 +66,6 @@ impl Snapshot {
         for (key, lines) in other.0 {
             self.0.entry(key).and_modify(|known| known.push_str(&lines)).or_insert(lines);
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     /// The facts of one row.
@@ -126,12 +122,9 @@ impl Snapshot {
         Ok(serde_json::to_vec(&self.0.iter().collect::<Vec<_>>())?)
     }
 
-    /// Reads a snapshot. Without a file it is empty.
+    /// Reads a snapshot.
     pub(super) fn read(file: &Path) -> io::Result<Self> {
-        match fs::read(file) {
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            encoded => Ok(Self(serde_json::from_slice::<Vec<_>>(&encoded?)?.into_iter().collect())),
-        }
+        Ok(Self(serde_json::from_slice::<Vec<_>>(&fs::read(file)?)?.into_iter().collect()))
     }
 }
 
@@ -152,16 +145,12 @@ impl Difference<'_> {
 
     /// Whether the guard has caused this difference on purpose.
     pub(super) fn is_due_to(&self, restriction: &Tightened) -> bool {
-        let numbers = |radix| [Some(self.was), self.is].map(|text| u64::from_str_radix(text?, radix).ok());
+        let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
         match restriction {
             Tightened::Filter => {
-                self.name == "Seccomp_filters" && matches!(numbers(10), [Some(was), Some(is)] if is > was)
+                self.name == "Seccomp_filters" && matches!(numbers(), [Some(was), Some(is)] if is > was)
             }
-            Tightened::RawSockets => {
-                self.row == Row::Capabilities
-                    && matches!(numbers(16), [Some(was), Some(is)] if is == was & !u64::from(NET_RAW))
-            }
-            Tightened::HighIds | Tightened::Covered(_) => false,
+            Tightened::Covered(_) => false,
         }
     }
 }

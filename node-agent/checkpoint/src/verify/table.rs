@@ -109,8 +109,8 @@ const CHANGES: &[(&str, &str)] = &[
     ("A file made with `O_TMPFILE`", "It keeps its contents, but `linkat` can't give it a name any more"),
     ("An empty Unix datagram that waits behind others", "It is lost, with those that follow it"),
     (
-        "The sandbox of a task that an earlier version has started",
-        "It gets the target's seccomp filter and hidden paths, too, and loses `NET_RAW` unless its manifest asks for it",
+        "The sandbox of a task whose source has fewer restrictions",
+        "It gets the target's seccomp filter and hidden paths, too",
     ),
     (
         "Processor time, start time, and counters such as those of `getrusage`",

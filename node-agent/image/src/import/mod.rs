@@ -1,5 +1,5 @@
 //! Brings images into the store: OCI layouts and Docker archives (tar, compressed or not, or a directory), plain root
-//! file systems, and what another node's [`export`](ImageStore::export) sends.
+//! file systems.
 //!
 //! Everything is staged and verified first; an image becomes visible by its name, in the last step. A failed import
 //! leaves nothing.
@@ -93,25 +93,6 @@ impl ImageStore {
         let candidate =
             rootfs::build_image(reader, config, &options.architecture, options.max_bytes, &mut staging)?;
         let imported = check_image(&candidate.manifest, reference, &options.architecture, &staging)?;
-        self.publish(&mut staging, std::slice::from_ref(&imported))?;
-        Ok(imported)
-    }
-
-    /// Imports what [`export`](Self::export) wrote on another node: exactly the image with this manifest.
-    pub fn receive(
-        &self,
-        reader: impl Read,
-        reference: &Reference,
-        manifest: &Digest,
-    ) -> Result<Imported, ImportError> {
-        let options = ImportOptions { reference: Some(reference.clone()), ..ImportOptions::default() };
-        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
-        let source = Source::read_archive(reader, &mut staging)?;
-        let found = find_images(&source, &mut staging, &options.architecture)?;
-        let Some(candidate) = found.iter().find(|candidate| candidate.manifest == *manifest) else {
-            return Err(ImportError::Missing { path: format!("image {manifest}") });
-        };
-        let imported = check_image(&candidate.manifest, reference.clone(), &options.architecture, &staging)?;
         self.publish(&mut staging, std::slice::from_ref(&imported))?;
         Ok(imported)
     }

@@ -5,7 +5,7 @@
 //! that the container comes to, and a line can be found again by its place.
 //!
 //! A line is `{"t":"2026-01-31T12:00:00.000000Z","s":"stdout","m":"text"}`, with `"p":true` if no line break follows the
-//! text. If the bytes are not UTF-8, `"b"` has them in Base64, and `"m"` is only for agents of earlier versions.
+//! text. If the bytes are not UTF-8, `"b"` has them in Base64, and `"m"` is empty.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -103,10 +103,10 @@ impl Log {
     /// Adds one line, which [`Log::flush`] writes.
     pub(super) fn push(&mut self, stream: &'static str, text: &[u8], goes_on: bool) -> io::Result<()> {
         let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
-        let text = String::from_utf8_lossy(text);
+        let m = str::from_utf8(text).unwrap_or_default();
         let before = self.pending.len();
         let time = format_rfc3339_micros(SystemTime::now()).to_string();
-        serde_json::to_writer(&mut self.pending, &Record { t: &time, s: stream, m: &text, b, p: goes_on })?;
+        serde_json::to_writer(&mut self.pending, &Record { t: &time, s: stream, m, b, p: goes_on })?;
         self.pending.push(b'\n');
         // A file may grow to twice its size to end a line. So removing the oldest file leaves no half line.
         let most = self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });

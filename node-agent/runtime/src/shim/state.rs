@@ -132,7 +132,6 @@ pub struct State {
     /// Whether a restored container still lacks some of its memory. It may run, but not be moved again.
     pub filling: bool,
     /// How long it took to freeze and verify a restored container, in microseconds.
-    #[serde(default)]
     pub verified_us: u64,
     /// When the shim began to make the container, in milliseconds since 1970.
     pub created_at_ms: Option<u64>,

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use container_checkpoint::guard::wire::{self, Message};
-use container_runtime::{Bundle, Event, Hook, IdMap, Overrides};
+use container_runtime::{Bundle, Event, Hook};
 use nix::sys::stat::stat;
 
 use crate::node::{BASE, Node, PATIENCE, eventually, sh};
@@ -176,12 +176,11 @@ fn forged_images_are_refused_before_criu_reads_them() {
 }
 
 #[test]
-fn a_container_of_an_earlier_version_moves_and_gets_the_restrictions_of_this_one() {
+fn a_container_from_a_laxer_node_gets_the_restrictions_of_this_one() {
     // Without flags, unshare(2) does nothing.
     const ASKING: &str = "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
     let (a, b) = (Node::new(), Node::new());
-    let mut from =
-        a.bundle("count-0@1", &Overrides { add_capabilities: vec!["NET_RAW".into()], ..sh(ASKING) });
+    let mut from = a.bundle("count-0@1", &sh(ASKING));
     let lax = serde_json::json!({
         "defaultAction": "SCMP_ACT_ALLOW",
         "syscalls": [{ "names": ["reboot"], "action": "SCMP_ACT_ERRNO" }],
@@ -195,13 +194,12 @@ fn a_container_of_an_earlier_version_moves_and_gets_the_restrictions_of_this_one
     eventually("it asks", || a.log(&from).len() > 1);
     assert_eq!(a.log(&from)[0], "0");
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
-        let to = Bundle { idmap: Some(IdMap::at(BASE).with_high([70_000])), ..node.script(name, ASKING) };
+        let to = node.script(name, ASKING);
         let (restored, init) = resume(node, &from, &to, &take(&container, &from));
         let read = |file: &str| fs::read_to_string(format!("/proc/{init}/{file}")).expect(file);
         assert_eq!(node.log(&to)[5], "1", "the call is forbidden now");
         assert!(read("status").contains("Seccomp_filters:\t4\n"), "ours are added once");
-        assert!(read("status").contains("CapBnd:\t00000000800405fb\n"), "{}", read("status"));
-        assert!(read("uid_map").contains(" 70000 ") && read("mountinfo").contains(" /sys /proc/sys ro"));
+        assert!(read("mountinfo").contains(" /sys /proc/sys ro"));
         assert_eq!(read("root/proc/interrupts"), "");
         (from, container) = (to, restored);
     }

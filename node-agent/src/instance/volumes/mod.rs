@@ -3,14 +3,11 @@
 //! ```text
 //! DATA/volumes/db-0.data.17@3/image       a volume: a file system in a file
 //!                            /files       where it is mounted while its task is here
-//!                            /directory   the files of a volume that an earlier version has made, until they are in an image
 //! RUN/volumes/db-0@3/data -> ...          the volumes of an instance, by name
-//! DATA/volumes/db-0@3/data                a volume of a cluster whose level doesn't know volumes yet
 //! ```
 //!
 //! Only [`discard`] removes a volume that is complete, and only the log asks for that.
 
-pub(crate) mod early;
 pub(crate) mod fill;
 
 use crate::machine::{Machine, private_dir};
@@ -58,11 +55,6 @@ impl Home {
         self.dir.join("files")
     }
 
-    /// The files of a volume that an earlier version has made, if they aren't in an image yet.
-    pub(crate) fn directory(&self) -> Option<PathBuf> {
-        Some(self.dir.join("directory")).filter(|directory| directory.is_dir())
-    }
-
     /// An empty file, which exists from when the file system begins to be enlarged until that is done.
     fn growing(&self) -> PathBuf {
         self.dir.join("growing")
@@ -94,7 +86,7 @@ impl Home {
 
     /// Whether a complete volume is there.
     pub(crate) fn is_there(&self) -> bool {
-        self.image().exists() || self.directory().is_some()
+        self.image().exists()
     }
 
     /// Makes an empty file system and mounts it, unless there is one already.
@@ -172,8 +164,8 @@ pub(crate) fn open_volumes(
     contents: Contents,
 ) -> Result<Vec<Mount>> {
     let wanted = &task.template.container().volumes;
-    if task.volumes.is_empty() {
-        return early::ensure(machine, id, wanted);
+    if task.volumes.is_empty() && wanted.is_empty() {
+        return Ok(Vec::new());
     }
     link(machine, id, &task.volumes)?;
     for volume in &task.volumes {
@@ -203,9 +195,6 @@ fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
     if home.image().exists() && !home.is_mounted() {
         // It may have been a second copy until now, and a state that has arrived may still have to be written into it.
         drop(volume::SecondCopy::open(&home.dir, volume.size_bytes)?);
-    }
-    if let Some(directory) = home.directory() {
-        early::take_over(home, &directory, volume.size_bytes)?;
     }
     ensure!(
         home.image().exists() || !volume.used,
@@ -294,7 +283,6 @@ pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
             home.remove()?;
         }
     }
-    early::remove(machine, id)?;
     let dir = links_dir(machine, id);
     remove_tree(&dir).with_context(|| format!("remove {}", dir.display()))
 }
@@ -342,11 +330,4 @@ pub(crate) fn remove_file(path: &Path) -> Result<()> {
         }
         _ => Ok(()),
     }
-}
-
-/// The directories of an instance's volumes that aren't in images, by name.
-pub(crate) fn volume_directories(machine: &Machine, id: &InstanceId) -> Result<Vec<(String, PathBuf)>> {
-    let handed_over = volumes(machine, id)?.into_iter();
-    let handed_over = handed_over.filter_map(|(name, home)| Some((name, home.directory()?)));
-    Ok(early::directories(machine, id)?.into_iter().chain(handed_over).collect())
 }

@@ -29,11 +29,9 @@ pub(super) async fn attach(
     };
     let chosen = Chosen::find(agent, &wanted)?;
     let container = chosen.running(agent).await?;
-    let what =
-        "attach to the container (if an earlier version of Dray has started it, move or restart it first)";
     let ends = agent
         .machine
-        .blocking(move |_| container.attach().context(what))
+        .blocking(move |_| container.attach().context("attach to the container"))
         .await
         .map_err(|error| failed(&error))?;
     let (output, input) = (watched(ends.output)?, ends.input.map(watched).transpose()?);

@@ -209,16 +209,6 @@ fn locks_across_the_boundary() {
 }
 
 #[test]
-fn who_has_a_lock_that_criu_may_lose() {
-    let with = |kind: &str| {
-        let lock = locks::Entry::parse(&format!("1: {kind} ADVISORY WRITE 105 08:00:80 0 EOF"));
-        let locks = vec![lock.expect("a lock")];
-        locker(&container(vec![Descriptor { locks, ..open("/data/db") }]).processes).map(|name| name.pid)
-    };
-    assert_eq!((with("POSIX"), with("FLOCK")), (Some(5), None));
-}
-
-#[test]
 fn processes() {
     let with = |process: Process| Facts { processes: vec![sample(101), process], ..container(Vec::new()) };
     check(&with(sample(105)), &[]);
