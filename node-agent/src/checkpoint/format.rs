@@ -18,7 +18,7 @@ use std::io::{Read, Write};
 /// The first bytes of each file.
 pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
 /// The version of the format that is written here, and the only one that is read.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
 /// The most bytes of content that one section may have.
 pub(super) const SECTION_MAX: usize = 64 << 20;
 /// The most bytes of blocks in one section, before they are compressed.
@@ -103,7 +103,10 @@ pub(super) fn read_start(from: &mut impl Read) -> Result<()> {
     ensure!(&magic == MAGIC, "this is no checkpoint of Dray");
     from.read_exact(&mut version)?;
     let version = u32::from_le_bytes(version);
-    ensure!(version == VERSION, "the file has version {version}; this agent reads only version {VERSION}");
+    ensure!(
+        version == VERSION,
+        "the checkpoint file has format {version}, and this agent supports only format {VERSION}"
+    );
     Ok(())
 }
 

@@ -195,3 +195,13 @@ fn a_draft_goes_and_what_comes_unasked_takes_no_other_file_s_place() {
     assert_eq!(std::fs::read_to_string(store.path(&name)).unwrap(), "sha256:a");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "the second is left");
 }
+
+#[test]
+fn a_file_of_another_format_is_refused_with_both_formats() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, old) = (dir.path().join("old"), b"DRAYCKPT\x01\0\0\0sections");
+    std::fs::write(&path, old).unwrap();
+    let refused = format!("{:#}", Chain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
+    assert!(refused.contains("has format 1, and this agent supports only format 2"), "{refused}");
+    assert_eq!(std::fs::read(&path).unwrap(), old);
+}

@@ -5,6 +5,7 @@
 mod about;
 mod bounds;
 mod config;
+mod format;
 mod ids;
 
 pub(crate) use config::{Config, Encryption};
@@ -67,6 +68,7 @@ impl std::ops::Deref for Machine {
 impl Machine {
     /// Opens everything that needs no scheduler.
     pub(crate) async fn open(config: Config) -> Result<Machine> {
+        format::ensure_supported(&config.data_dir)?;
         let dir = |name: &str| config.data_dir.join(name);
         let run_dir = config.run_dir.join("containers");
         searchable_dir(&config.run_dir)?;

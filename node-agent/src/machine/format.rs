@@ -1,0 +1,66 @@
+//! The format of the agent's data directory. A directory of another format is refused before anything in it is touched.
+
+use anyhow::{Context as _, Result, ensure};
+use container_runtime::replace_file_durably;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+/// The format that this agent reads and writes. Raise it when an agent would misread what its predecessor has left.
+const FORMAT: &str = "2";
+/// The format of a directory that was used before formats were recorded.
+const UNRECORDED: &str = "1";
+
+/// Checks the format of the data directory, or records it if no agent has used the directory yet.
+pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
+    let file = data_dir.join("format");
+    let found = match fs::read_to_string(&file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            if !data_dir.join("ledger").exists() {
+                return record(data_dir, &file).with_context(|| format!("write {}", file.display()));
+            }
+            UNRECORDED.into()
+        }
+        read => read.with_context(|| format!("read {}", file.display()))?,
+    };
+    ensure!(
+        found.trim() == FORMAT,
+        "the data directory {} has format {}, and this agent supports only format {FORMAT}. Nothing was changed: run the \
+         release that wrote it, or set `data_dir` to an empty directory",
+        data_dir.display(),
+        found.trim()
+    );
+    Ok(())
+}
+
+fn record(data_dir: &Path, file: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(data_dir)?;
+    replace_file_durably(file, format!("{FORMAT}\n").as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_directory_is_accepted_again_after_use() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("data");
+        ensure_supported(&dir).unwrap();
+        fs::create_dir(dir.join("ledger")).unwrap();
+        ensure_supported(&dir).unwrap();
+    }
+
+    #[test]
+    fn another_format_is_refused_and_left_untouched() {
+        for (recorded, named) in [(None, "format 1,"), (Some("3\n"), "format 3,")] {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("format");
+            fs::create_dir(dir.path().join("ledger")).unwrap();
+            recorded.inspect(|text| fs::write(&file, text).unwrap());
+            let refused = ensure_supported(dir.path()).unwrap_err().to_string();
+            assert!(refused.contains(named) && refused.contains("only format 2"), "{refused}");
+            assert_eq!(fs::read_to_string(&file).ok().as_deref(), recorded);
+        }
+    }
+}
