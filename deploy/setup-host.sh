@@ -33,6 +33,7 @@ Prepares this machine (Debian 12, as root) for Dray:
   * finds a CRIU that really dumps and restores an open TCP connection on this kernel, and puts it at
     /opt/dray/criu/criu: the system's, or one of a later Debian unpacked there with its libraries
     (the machine's own package sources stay as they are)
+    Only a version in host/criu-versions.txt is taken, or one that DRAY_ALLOW_CRIU=VERSION names
   * raises fs.pipe-max-size to $pipe_max_size
   * names kernel facilities that are missing, and what that means
 

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Finds a CRIU that works on this kernel, or unpacks one from a later Debian. Sourced by setup-host.sh.
+# Finds a tested version of CRIU that works on this kernel, or unpacks one from a later Debian. Sourced by setup-host.sh.
 #
 # The result is $criu_prefix/criu: a link to the system's CRIU, or a launcher that starts the unpacked one through
 # its own dynamic linker, because it needs a newer libc than Debian 12 has.
@@ -10,6 +10,7 @@ readonly criu_suites=(trixie sid)
 # Prints why the CRIU at $1 does not work here, on one line; fails exactly then.
 probe_criu() {
     local reason
+    check_criu_version "$(criu_version "$1")" || return
     if ! reason=$("$here/host/probe-criu.sh" "$1" 2>&1); then
         tr '\n' ' ' <<<"$reason" | cut -c -240
         return 1
@@ -17,6 +18,17 @@ probe_criu() {
 }
 
 criu_version() { "$1" --version 2>/dev/null | awk '/^Version/ { print $2 }'; }
+
+# Prints why CRIU version $1 must not be used, and fails, unless it is tested or DRAY_ALLOW_CRIU names it.
+check_criu_version() {
+    local tested name
+    tested=$(grep -v '^#' "$here/host/criu-versions.txt" | xargs)
+    for name in $tested ${DRAY_ALLOW_CRIU-}; do
+        [[ ${name%.0} != "${1%.0}" ]] || return 0
+    done
+    echo "CRIU ${1:-of unknown version} is not a tested version (tested: $tested)"
+    return 1
+}
 
 # The system's own CRIU, if there is one outside of our prefix.
 system_criu() { PATH=/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin type -P criu; }
@@ -92,7 +104,8 @@ ensure_criu() {
     fi
     try_system_criu && return
     for suite in "${criu_suites[@]}"; do try_suite_criu "$suite" && return; done
-    problem "no CRIU works on this kernel: containers run, but cannot be migrated or checkpointed"
+    problem "no tested CRIU works on this kernel: containers run, but cannot be migrated or checkpointed"
+    note "to use an untested version, set DRAY_ALLOW_CRIU=VERSION here, and allow_untested_criu in node-agent.toml"
 }
 
 # Says what ensure_criu would find, changing nothing.

@@ -81,6 +81,9 @@ pub(crate) struct Config {
     /// Whether tasks of this node may connect to what runs on the cluster's nodes beside Dray, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
+    /// CRIU versions that this node may use although Dray isn't tested with them.
+    #[serde(default)]
+    pub(crate) allow_untested_criu: Vec<String>,
 }
 
 /// By what packets between nodes are encrypted.

@@ -5,6 +5,7 @@
 mod about;
 mod bounds;
 mod config;
+mod criu;
 mod format;
 mod ids;
 
@@ -77,7 +78,7 @@ impl Machine {
         private_dir(&dir("volumes"))?;
         // The shim of a container that is to arrive has mounts of its own by the time when its volumes are mounted.
         share_mounts(&dir("volumes"))?;
-        let (criu, version) = find_criu().unzip();
+        let (criu, version) = criu::find(&config.allow_untested_criu).unzip();
         let cgroups = CgroupRoot::discover(&config.cgroup).context("find the cgroups")?;
         cgroups.ensure().context("make the agent's cgroup")?;
         if let Err(error) = cgroups.cgroup().confine_devices() {
@@ -201,26 +202,6 @@ fn share_mounts(dir: &Path) -> Result<()> {
 pub(crate) fn is_mount_point(dir: &Path) -> rustix::io::Result<bool> {
     let about = statx(CWD, dir, AtFlags::empty(), StatxFlags::BASIC_STATS)?;
     Ok(about.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-}
-
-/// Looks for a CRIU that works on this machine, and asks for its version.
-fn find_criu() -> Option<(Criu, String)> {
-    let found = Criu::find().and_then(|criu| criu.describe().map(|described| (criu, described)));
-    match found {
-        Ok((mut criu, described)) => {
-            if let Err(error) = criu.warm() {
-                tracing::warn!("warm CRIU up, so that it starts faster: {:#}", anyhow!(error));
-            }
-            Some((criu, described.version.to_string()))
-        }
-        Err(error) => {
-            tracing::warn!(
-                "no CRIU works here, so no task can move to or from this node: {:#}",
-                anyhow!(error)
-            );
-            None
-        }
-    }
 }
 
 /// Names the cgroup interfaces that the machine uses.

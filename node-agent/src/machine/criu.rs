@@ -1,0 +1,55 @@
+//! Chooses the CRIU that this node uses. Dray's image validation and fix-ups follow CRIU's source, so an untested version is
+//! used only if the operator has allowed it by name.
+
+use anyhow::{Result, ensure};
+use container_checkpoint::criu::Criu;
+
+const TESTED: &str = include_str!("../../../deploy/host/criu-versions.txt");
+
+/// Finds a CRIU that works here and is tested or `allowed`, and returns it with its version. Without one, containers still run.
+pub(super) fn find(allowed: &[String]) -> Option<(Criu, String)> {
+    let found = try_find(allowed);
+    found
+        .inspect_err(|error| {
+            tracing::error!("migrations and checkpoints are disabled on this node: {error:#}")
+        })
+        .ok()
+}
+
+fn try_find(allowed: &[String]) -> Result<(Criu, String)> {
+    let mut criu = Criu::find()?;
+    let version = criu.describe()?.version.to_string();
+    check_version(&version, allowed)?;
+    if let Err(error) = criu.warm() {
+        tracing::warn!("warm CRIU up, so that it starts faster: {:#}", anyhow::anyhow!(error));
+    }
+    Ok((criu, version))
+}
+
+fn check_version(version: &str, allowed: &[String]) -> Result<()> {
+    let tested: Vec<&str> = TESTED.lines().filter(|line| !line.starts_with('#')).collect();
+    // CRIU calls its version 4.3.0 "4.3".
+    let is_same = |name: &str| name == version || version.strip_suffix(".0") == Some(name);
+    ensure!(
+        tested.iter().copied().chain(allowed.iter().map(String::as_str)).any(is_same),
+        "CRIU {version} is not a tested version (tested: {}). Run deploy/setup-host.sh, or accept the risk with \
+         `allow_untested_criu = [\"{version}\"]` in node-agent.toml",
+        tested.join(", ")
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_untested_version_is_refused_unless_it_is_allowed_by_name() {
+        check_version("4.2.1", &[]).unwrap();
+        let refused = check_version("9.1.0", &["9.0".into()]).unwrap_err().to_string();
+        assert!(refused.contains("CRIU 9.1.0 is not") && refused.contains("tested: 4.2.1"), "{refused}");
+        for name in ["9.1", "9.1.0"] {
+            check_version("9.1.0", &[name.into()]).unwrap();
+        }
+    }
+}
