@@ -12,7 +12,7 @@ use dray_model::event::Level as Severity;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::{About, LabelChanges};
 use dray_model::validate::Violation;
-use dray_model::{Liveness, MigrationPhase, Node, TaskPhase};
+use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 
 /// An agent began a session. What the node owned, it still owns: a node that
 /// was lost in between finds its tasks as they are, or given to others.
@@ -86,9 +86,21 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
         left_by_drain: None,
         relabelled: LabelChanges::new(),
     });
+    end_tasks_of_predecessor(state, name);
     seat_first(state, name);
     note(state, Severity::Info, name, "Registered", format!("with address {overlay_ip}"));
     Ok(())
+}
+
+/// A deleted node's tasks may still name it, if no other node has taken them yet. Their volumes were given up with that node, so a
+/// new node of the same name must not resume them. They are placed again, which gives them volumes.
+fn end_tasks_of_predecessor(state: &mut State, name: &NodeName) {
+    let has_volumes =
+        |task: &&Task| state.template(&task.id.workload, task.revision).is_some_and(|t| t.has_volumes());
+    let left = state.tasks_on(name).filter(has_volumes).filter(|task| !state.has_ended(task));
+    for id in left.map(|task| task.id.clone()).collect::<Vec<_>>() {
+        state.edit_task(&id, |task| task.observed.phase = TaskPhase::Stopped);
+    }
 }
 
 /// Whether a session is the node's present one and not lost.

@@ -74,6 +74,7 @@ scripts!(
     images,
     requests,
     checkpoints,
+    rejoining,
     releasing,
     restoring,
     policies,
