@@ -57,11 +57,12 @@ pub enum SearchError {
 }
 
 impl SearchError {
-    /// The leader's message, if it refused the agent for being too old or too new.
-    pub fn version_refusal(&self) -> Option<&str> {
+    /// The scheduler's message, if it refused the agent for a reason that only an operator can remove.
+    pub fn lasting_refusal(&self) -> Option<&str> {
         let SearchError::Refused { status, .. } = self else { return None };
         let reason = crate::status::details(status).reason;
-        matches!(reason.as_str(), "AgentTooOld" | "AgentTooNew").then(|| status.message())
+        matches!(reason.as_str(), "AgentTooOld" | "AgentTooNew" | "LogMismatch" | "ClusterOnHold")
+            .then(|| status.message())
     }
 }
 

@@ -1,7 +1,7 @@
 //! One scheduler from its start to its end.
 
 use crate::agents::Agents;
-use crate::cluster::{Cluster, Voter};
+use crate::cluster::{Cluster, ReadError, Voter};
 use crate::config::Config;
 use crate::contacts::Contacts;
 use crate::places::PlacesService;
@@ -19,7 +19,7 @@ use dray_proto::connect::Whom;
 use dray_proto::tls::{Credentials, Peer};
 use scheduler_core::{Replica, replica};
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,6 +27,8 @@ use tokio::time::timeout;
 
 /// Log entries kept behind a snapshot, for followers that are a little behind.
 const ENTRIES_KEPT: u64 = 2_000;
+/// How often the schedulers compare their states, if anything has changed. Each comparison takes a snapshot.
+const COMPARE_INTERVAL_MS: u64 = 60_000;
 /// How long an orderly stop waits for another leader, and then for calls.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -60,6 +62,7 @@ pub async fn run(config: Config, links: &Handle) -> Result<()> {
     let following = tokio::spawn(transfers::follow(cluster.clone(), transfers.clone()));
     let telling = tokio::spawn(herald::run(cluster.clone(), contacts.clone()));
     let upgrading = tokio::spawn(upgrade::run(cluster.clone(), contacts.clone()));
+    let observing = tokio::spawn(contacts.clone().observe_leaders(cluster.clone()));
     let locating = tokio::spawn(places.keep());
     let leading = tokio::spawn(leader::run(cluster.clone(), contacts, transfers, agents, config.planning()));
     tracing::info!(id = config.id, listen = %config.listen, "serving");
@@ -71,7 +74,9 @@ pub async fn run(config: Config, links: &Handle) -> Result<()> {
     // Streams don't end by themselves; a stop doesn't wait for them. Sessions
     // do: the leader's loop tells agents where to go before it is aborted.
     let _ = timeout(GRACE, futures::future::join(tcp, unix)).await;
-    [leading, following, telling, upgrading, locating].iter().for_each(tokio::task::JoinHandle::abort);
+    [leading, following, telling, upgrading, observing, locating]
+        .iter()
+        .for_each(tokio::task::JoinHandle::abort);
     ended
 }
 
@@ -96,7 +101,8 @@ fn start_replica(
     voters: &BTreeMap<u64, Voter>,
 ) -> Result<(host::Handle, oneshot::Receiver<HostError>)> {
     let (log, recovered) = Log::open(&config.data_dir).context("open the log")?;
-    let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let nonce = ring::rand::generate(&ring::rand::SystemRandom::new()).ok().context("get a random number")?;
+    let nonce = u64::from_ne_bytes(nonce.expose());
     let setup = replica::Config {
         id: config.id,
         voters: config.peers.keys().copied().collect(),
@@ -105,10 +111,17 @@ fn start_replica(
         heartbeat_ticks: config.timing.heartbeat_ticks,
         snapshot_every: config.timing.snapshot_entries,
         entries_kept: ENTRIES_KEPT,
-        seed: started.as_secs().wrapping_mul(1_000_003) ^ u64::from(started.subsec_nanos()) ^ config.id << 48,
+        compare_ticks: usize::try_from(COMPARE_INTERVAL_MS / config.timing.tick_ms)?,
+        nonce,
+        seed: nonce,
         knows: config.level_max,
     };
     let replica = Replica::new(setup, recovered, &raft_logger()).context("start from the log")?;
+    let (last_term, last_index) = replica.last_entry();
+    match replica.state().identity().cluster() {
+        Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the log"),
+        None => tracing::warn!("{}", ReadError::Uninitialized),
+    }
     let channels = voters.iter().filter_map(|(id, voter)| Some((*id, voter.channel.clone()?)));
     let (events, links) = mpsc::unbounded_channel();
     let transport = Transport::start(channels.collect(), events);

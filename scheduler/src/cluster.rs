@@ -7,10 +7,12 @@
 
 use crate::raft::host::{Applied, Handle, NotServed};
 use crate::vault::Vault;
+use dray_model::NodeName;
 use dray_proto::status::{details, leader_hint};
 use dray_proto::v1::raft_client::RaftClient;
 use dray_proto::v1::{ProposeRequest, ReadIndexRequest, SchedulerStatus, StandingRequest};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use scheduler_core::codec::{DecodeError, EncodeError, decode_result, encode_command};
 use scheduler_core::liveness::Timing;
 use scheduler_core::{Command, Level, Op, Refusal, Reply, State};
@@ -31,6 +33,9 @@ const ATTEMPT: Duration = Duration::from_secs(4);
 const PROBE: Duration = Duration::from_millis(1_500);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// How long a refused node is shown. Its agent calls again much sooner.
+const REFUSAL_SHOWN: Duration = Duration::from_secs(20);
 
 /// Another scheduler, or this one.
 #[derive(Debug, Clone)]
@@ -60,6 +65,8 @@ pub struct Cluster {
     vault: Vault,
     /// Makes request ids; unique with the id and the time of the start.
     serial: Arc<AtomicU64>,
+    /// When and why this scheduler last refused each node's agent.
+    refused: Arc<Mutex<BTreeMap<NodeName, (Instant, String)>>>,
 }
 
 /// A write that was applied.
@@ -86,6 +93,9 @@ pub enum ProposeError {
          schedulers is up"
     )]
     NoLeader,
+    /// This scheduler has no cluster.
+    #[error("{}", ReadError::Uninitialized)]
+    Uninitialized,
     /// It may or may not be applied.
     #[error(
         "the leader was lost before it answered: the change may or may not have been made; repeat it with \
@@ -123,6 +133,12 @@ pub enum ReadError {
     /// Nobody can say what is true now.
     #[error("no scheduler leads at the moment; repeat this when a majority of the schedulers is up")]
     NoLeader,
+    /// This scheduler has no cluster.
+    #[error(
+        "this scheduler's data directory is empty. For a new cluster, start all schedulers and run `clusterctl cluster \
+         bootstrap`; if the scheduler had data before, see docs/recovery.md"
+    )]
+    Uninitialized,
 }
 
 /// What one attempt came to when it came to nothing.
@@ -180,6 +196,7 @@ impl Cluster {
             timing,
             vault: Vault::default(),
             serial: Arc::new(AtomicU64::new(serial)),
+            refused: Arc::default(),
         }
     }
 
@@ -219,6 +236,7 @@ impl Cluster {
     pub fn status_here(&self) -> SchedulerStatus {
         let standing = self.handle.standing();
         let address = self.voters.get(&self.id).map(|voter| voter.address.to_string());
+        let config = self.handle.config();
         SchedulerStatus {
             id: self.id,
             address: address.unwrap_or_default(),
@@ -231,7 +249,27 @@ impl Cluster {
             lease_ms: self.timing.lease_ms,
             loss_ms: self.timing.loss_ms,
             secrets_key_id: self.vault.key_id(),
+            cluster_id: self.handle.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
+            bootstrap_nonce: config.nonce,
+            voters: config.voters,
+            cluster_cidr: config.cidr.to_string(),
+            refused_nodes: self.refused_nodes(),
         }
+    }
+
+    /// Notes why a node's agent was refused, for `cluster status`; or with `None`, that it wasn't.
+    pub fn note_refusal(&self, node: &NodeName, reason: Option<String>) {
+        let mut refused = self.refused.lock();
+        match reason {
+            Some(reason) => refused.insert(node.clone(), (Instant::now(), reason)),
+            None => refused.remove(node),
+        };
+    }
+
+    fn refused_nodes(&self) -> BTreeMap<String, String> {
+        let mut refused = self.refused.lock();
+        refused.retain(|_, (at, _)| at.elapsed() < REFUSAL_SHOWN);
+        refused.iter().map(|(node, (_, reason))| (node.to_string(), reason.clone())).collect()
     }
 
     /// Where each scheduler stands; one that doesn't answer is unreachable.
@@ -273,6 +311,7 @@ impl Cluster {
         request_id: Option<String>,
         by: Option<String>,
     ) -> Result<Accepted, ProposeError> {
+        self.handle.cluster_id().ok_or(ProposeError::Uninitialized)?;
         self.check_level(&op).await?;
         let command = Command { now_ms: 0, request_id, op, by };
         let deadline = Instant::now() + PATIENCE;
@@ -352,6 +391,7 @@ impl Cluster {
     /// # Errors
     /// No leader could confirm it in time.
     pub async fn settle(&self) -> Result<u64, ReadError> {
+        self.handle.cluster_id().ok_or(ReadError::Uninitialized)?;
         let deadline = Instant::now() + PATIENCE;
         loop {
             if let Ok(index) = self.try_settle().await {

@@ -1,15 +1,17 @@
 //! Whom this scheduler hears from while it leads; shared by the sessions and
 //! the leader's loop.
 
+use crate::cluster::Cluster;
 use dray_model::{Liveness, Node, NodeName};
 use parking_lot::Mutex;
+use scheduler_core::admission::Admission;
 use scheduler_core::assignment::Duties;
 use scheduler_core::liveness::{Beat, Timing, Tracker};
 use scheduler_core::{Concerned, Op, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
 /// Heartbeats that arrive within this time are confirmed together. To ask the other schedulers for each one would take most
 /// of the leader's time in a large cluster. Leases count from the sending of a heartbeat, so no lease gets longer by it.
@@ -21,6 +23,9 @@ pub struct Contacts {
     timing: Timing,
     started: Instant,
     term: Arc<Mutex<Term>>,
+    admission: Arc<Mutex<Admission>>,
+    /// Whether this scheduler serves agents: true from [`Contacts::begin_term`] to [`Contacts::end_term`].
+    is_serving: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -65,7 +70,29 @@ pub struct Calls {
 impl Contacts {
     /// Nobody was heard from yet.
     pub fn new(timing: Timing) -> Contacts {
-        Contacts { timing, started: Instant::now(), term: Arc::default() }
+        let admission = Arc::new(Mutex::new(Admission::new(timing.lease_ms)));
+        let is_serving = watch::Sender::new(false);
+        Contacts { timing, started: Instant::now(), term: Arc::default(), admission, is_serving }
+    }
+
+    /// Decides when a leader may serve agents. Lock the state before this, never after.
+    pub fn admission(&self) -> parking_lot::MutexGuard<'_, Admission> {
+        self.admission.lock()
+    }
+
+    /// Tells the admission whether there is a leader, for ever.
+    pub async fn observe_leaders(self, cluster: Cluster) {
+        loop {
+            let has_leader = cluster.handle().standing().leader.is_some();
+            cluster.handle().view(|state| self.admission().observe(state, has_leader, self.now_ms()));
+            tokio::time::sleep(Duration::from_millis(self.timing.lease_ms / 10)).await;
+        }
+    }
+
+    /// Returns when this scheduler serves agents.
+    pub async fn until_serving(&self) {
+        // The sender is right here.
+        let _ = self.is_serving.subscribe().wait_for(|is_serving| *is_serving).await;
     }
 
     /// Milliseconds on a clock that is never set.
@@ -84,14 +111,16 @@ impl Contacts {
         self.timing
     }
 
-    /// This scheduler was elected.
+    /// This scheduler was elected, and may serve agents.
     pub fn begin_term(&self, duties: Duties) {
         let tracker = Some(Tracker::new(self.timing, self.now_ms()));
         *self.term.lock() = Term { tracker, sessions: BTreeMap::new(), duties: Arc::new(duties) };
+        self.is_serving.send_replace(true);
     }
 
-    /// It no longer leads. Ends all sessions.
+    /// It no longer leads, or the cluster is on hold. Ends all sessions.
     pub fn end_term(&self) {
+        self.is_serving.send_replace(false);
         *self.term.lock() = Term::default();
     }
 

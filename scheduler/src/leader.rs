@@ -3,7 +3,7 @@
 //! than one loop.
 //!
 //! ```text
-//! waiting --elected, confirmed by a majority--> leading --deposed--> waiting
+//! waiting --elected, confirmed by a quorum, admission open--> leading --deposed, or on hold--> waiting
 //! ```
 
 use crate::agents::Agents;
@@ -58,7 +58,8 @@ pub async fn run(
         else {
             return;
         };
-        if cluster.handle().read_index().await.is_err() {
+        let is_open = cluster.handle().view(|state| contacts.admission().is_open(state, term));
+        if !is_open || cluster.handle().read_index().await.is_err() {
             sleep(Duration::from_millis(10)).await;
             continue;
         }
@@ -93,7 +94,7 @@ impl Leader<'_> {
         let mut applied = self.cluster.handle().subscribe_applied();
         let (elected, mut next_look) = (Instant::now(), Instant::now());
         let mut planning = self.planning.clone();
-        while self.leads(&standing.borrow_and_update()) {
+        while self.leads(standing) {
             applied.borrow_and_update();
             let began = Instant::now();
             let mut steps = Vec::new();
@@ -120,8 +121,10 @@ impl Leader<'_> {
         }
     }
 
-    fn leads(&self, standing: &Standing) -> bool {
-        standing.leads && standing.term == self.term
+    fn leads(&self, standing: &mut watch::Receiver<Standing>) -> bool {
+        let standing = *standing.borrow_and_update();
+        let is_held = self.cluster.handle().view(|state| state.identity().hold().is_some());
+        standing.leads && standing.term == self.term && !is_held
     }
 
     fn plan(&self, state: &State, planning: &Config) -> Vec<Step> {

@@ -17,6 +17,7 @@
 //! places      tells nodes where the addresses are that they send to
 //! api         the users' API: workloads, tasks, nodes, migrations, checkpoints, images
 //! schedulers  what schedulers ask of each other
+//! bootstrap   founds a new cluster
 //! leader      the loop that plans while this scheduler leads
 //! herald      wakes the sessions of those nodes that a change concerns
 //! upgrade     raises the cluster's level when all schedulers and agents know the next one
@@ -39,6 +40,7 @@ pub mod agents;
 pub mod api;
 pub mod app;
 pub mod auth;
+pub mod bootstrap;
 mod clock;
 pub mod cluster;
 pub mod config;

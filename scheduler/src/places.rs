@@ -127,7 +127,12 @@ impl wire::places_server::Places for PlacesService {
         let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("the node asked for nothing"))??;
         let first = Wish::try_from(first.ok_or_else(|| Invalid::field("follow", "is missing"))?)?;
+        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.become_current(first.accept_old).await?;
+        // An older catalog would take names, service IPs and firewall rules away from running tasks.
+        let contains =
+            self.cluster.handle().view(|state| state.identity().check_contains(first.seen.as_ref()));
+        contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
         let patience = if first.accept_old { WITHOUT_LEADER_MAX } else { WITHOUT_LEADER };
         let too_old = without_leader(self.cluster.handle().subscribe_standing(), patience);
         let (queue, responses) = mpsc::channel(QUEUE);

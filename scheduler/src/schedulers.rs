@@ -1,6 +1,7 @@
 //! What schedulers ask of each other over the network.
 
 use crate::auth;
+use crate::bootstrap::found_here;
 use crate::cluster::{Cluster, ProposeError};
 use crate::raft::host::{Applied, Handle};
 use crate::raft::transport::FRAME_MAX;
@@ -8,10 +9,12 @@ use crate::transfers::{Transfers, tell};
 use dray_proto::status::not_leader;
 use dray_proto::v1::raft_server::{Raft, RaftServer};
 use dray_proto::v1::{
-    ProposeRequest, ProposeResponse, RaftFrame, RaftSendResponse, ReadIndexRequest, ReadIndexResponse,
-    SchedulerStatus, StandingRequest, TransferProgress, TransfersRequest,
+    FoundRequest, FoundResponse, ProposeRequest, ProposeResponse, RaftFrame, RaftSendResponse,
+    ReadIndexRequest, ReadIndexResponse, SchedulerStatus, StandingRequest, TransferProgress,
+    TransfersRequest,
 };
 use scheduler_core::codec::{decode_command, encode_result};
+use scheduler_core::replica::Founding;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
@@ -92,6 +95,11 @@ impl Raft for RaftService {
         let (to, messages) = mpsc::channel(1);
         tokio::spawn(tell(self.cluster.clone(), self.transfers.clone(), to));
         Ok(Response::new(ReceiverStream::new(messages)))
+    }
+
+    async fn found(&self, request: Request<FoundRequest>) -> Result<Response<FoundResponse>, Status> {
+        found_here(&self.cluster, Founding(request.into_inner().nonces)).await?;
+        Ok(Response::new(FoundResponse {}))
     }
 
     async fn standing(&self, _: Request<StandingRequest>) -> Result<Response<SchedulerStatus>, Status> {

@@ -6,6 +6,7 @@
 //! arrival, that this scheduler leads: see [`scheduler_core::liveness`] for
 //! why that makes leases safe. Its reports become commands.
 
+mod admit;
 mod attached;
 mod reports;
 
@@ -23,7 +24,9 @@ use dray_proto::convert::Invalid;
 use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use prost::Message as _;
+use scheduler_core::apply::plan_record_volumes;
 use scheduler_core::{Command, Level, Op, Reply, State};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -98,6 +101,20 @@ impl Sessions {
         Ok(Attachment { session, level, welcome, calls })
     }
 
+    /// This must be over before the agent can report that it has removed one of these volumes.
+    async fn record_unknown_volumes(
+        &self,
+        name: &NodeName,
+        all: BTreeMap<String, u64>,
+    ) -> Result<(), Status> {
+        let all =
+            all.into_iter().filter_map(|(dir, size_bytes)| Some((dir.parse().ok()?, size_bytes))).collect();
+        if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all)) {
+            self.cluster.propose_here(Command::new(0, op)).await?.result.map_err(of_refusal)?;
+        }
+        Ok(())
+    }
+
     fn welcome(&self, state: &State, name: &NodeName) -> wire::Welcome {
         let timing = self.contacts.timing();
         wire::Welcome {
@@ -105,6 +122,7 @@ impl Sessions {
             overlay_ip: state.node(name).map(|node| node.overlay_ip.to_string()).unwrap_or_default(),
             heartbeat_ms: timing.heartbeat_ms,
             lease_ms: timing.lease_ms,
+            position: state.identity().position().map(Into::into),
         }
     }
 }
@@ -127,13 +145,17 @@ impl AgentSession for Sessions {
         request: Request<Streaming<wire::AgentMessage>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         let holder = auth::node(&request)?;
-        self.check_leads().await?;
         let mut messages = request.into_inner();
-        let (name, about, protocol) = hello(&mut messages).await?;
+        let mut hello = hello(&mut messages).await?;
+        let volumes = std::mem::take(&mut hello.volumes);
+        let (protocol, seen) = (hello.oldest_protocol..=hello.protocol, hello.seen.map(Into::into));
+        let (name, about) = hello.try_into()?;
         if name != holder {
             return Err(auth::denied(format!("{holder}'s certificate can't speak for {name}")));
         }
+        self.admit(&name, seen).await?;
         let Attachment { session, level, welcome, calls } = self.register(&name, about, protocol).await?;
+        self.record_unknown_volumes(&name, volumes).await?;
         tracing::info!(node = %name, "agent attached");
         let (queue, answers) = mpsc::channel(QUEUE);
         let welcome = wire::SchedulerMessage { message: Some(Message::Welcome(welcome)) };
@@ -145,18 +167,14 @@ impl AgentSession for Sessions {
     }
 }
 
-async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<(NodeName, About, Protocols), Status> {
+async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
     let first = timeout(HELLO, messages.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("the agent said nothing"))??;
     match first.and_then(|first| first.message) {
         Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX => {
             Err(Invalid::field("hello", format!("is longer than {HELLO_BYTES_MAX} bytes")).into())
         }
-        Some(Hello(hello)) => {
-            let protocol = hello.oldest_protocol..=hello.protocol;
-            let (name, about) = hello.try_into()?;
-            Ok((name, about, protocol))
-        }
+        Some(Hello(hello)) => Ok(hello),
         Some(_) | None => Err(Invalid::field("hello", "must come first").into()),
     }
 }

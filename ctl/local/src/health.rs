@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use dray_proto::v1::cluster_client::ClusterClient;
 use dray_proto::v1::nodes_client::NodesClient;
-use dray_proto::v1::{ListRequest, Liveness, StatusRequest, StatusResponse};
+use dray_proto::v1::{BootstrapRequest, ListRequest, Liveness, StatusRequest, StatusResponse};
 use tonic::transport::{Channel, Endpoint};
 
 use super::layout::{Layout, Member, Role};
@@ -16,6 +16,9 @@ use super::process::Process;
 
 /// How long a scheduler may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long new schedulers may take to start.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time between two checks of all members.
 const POLL: Duration = Duration::from_millis(50);
@@ -83,13 +86,7 @@ pub(crate) async fn wait(layout: &Layout, patience: Duration, say: &mut dyn FnMu
     let deadline = Instant::now() + patience;
     loop {
         let health = look(layout).await;
-        if let Some((dead, _)) = health.iter().find(|(_, health)| **health == Health::Dead) {
-            bail!(
-                "{dead} has ended; these are the last lines of {}:\n{}",
-                layout.log(*dead).display(),
-                last_lines(&layout.log(*dead))
-            );
-        }
+        check_alive(layout)?;
         let missing: Vec<String> = health
             .iter()
             .filter(|(_, health)| !health.is_good())
@@ -104,6 +101,36 @@ pub(crate) async fn wait(layout: &Layout, patience: Duration, say: &mut dyn FnMu
         say(format!("waiting for {}", missing.join(", ")));
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Has the schedulers found their cluster as soon as all of them answer.
+pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
+    let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
+    let attempt = async || -> Result<()> {
+        let mut client = ClusterClient::new(connect(&layout.socket(Member::scheduler(1))).await?);
+        Ok(client.bootstrap(BootstrapRequest::default()).await.map(drop)?)
+    };
+    loop {
+        match attempt().await {
+            Ok(()) => return Ok(()),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context("failed to bootstrap the cluster"));
+            }
+            Err(_) => check_alive(layout)?,
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn check_alive(layout: &Layout) -> Result<()> {
+    let is_dead = |member: &Member| member.has_process() && Process::of(layout, *member).is_none();
+    let Some(dead) = layout.members().into_iter().find(is_dead) else { return Ok(()) };
+    let log = layout.log(dead);
+    bail!("{dead} has ended; these are the last lines of {}:\n{}", log.display(), last_lines(&log))
+}
+
+async fn connect(socket: &Path) -> Result<Channel> {
+    Ok(Endpoint::from_shared(format!("unix://{}", socket.display()))?.connect().await?)
 }
 
 fn health(layout: &Layout, member: Member, said: &Said) -> Health {
@@ -146,7 +173,7 @@ async fn ask_all(layout: &Layout) -> Said {
 
 /// Asks a scheduler for the cluster's status, and for the names of the nodes that it hears of.
 async fn ask(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
-    let channel: Channel = Endpoint::from_shared(format!("unix://{}", socket.display()))?.connect().await?;
+    let channel = connect(socket).await?;
     let status = ClusterClient::new(channel.clone()).status(StatusRequest {}).await?.into_inner();
     let nodes = NodesClient::new(channel).list(ListRequest::default()).await?.into_inner().nodes;
     let heard = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);

@@ -78,8 +78,13 @@ impl Cluster {
     ) -> Result<Self> {
         let dir = layout::resolve(dir)?;
         let _held = up::open_dir(&dir)?;
-        let record = up::plan_cluster(&dir, Record::open(&dir)?, wish)?;
+        let mut record = up::plan_cluster(&dir, Record::open(&dir)?, wish)?;
         up::bring_up(&record, programs, say).await?;
+        if !record.is_bootstrapped {
+            health::bootstrap(&record.layout).await?;
+            record.is_bootstrapped = true;
+            record.store()?;
+        }
         Ok(Self { record })
     }
 

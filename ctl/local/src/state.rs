@@ -23,6 +23,8 @@ pub(crate) struct Record {
     pub(crate) choices: Choices,
     /// The cgroup of the containers: one directory in each hierarchy.
     pub(crate) cgroups: Vec<PathBuf>,
+    /// Whether the schedulers have founded their cluster. They never do that a second time, even if their data is gone.
+    pub(crate) is_bootstrapped: bool,
 }
 
 /// The right to change a cluster. While this exists, other commands that want to change the cluster fail.
@@ -53,6 +55,7 @@ impl Record {
             layout,
             choices: Choices { cgroup: place.configured, ..self.choices },
             cgroups: place.dirs,
+            is_bootstrapped: self.is_bootstrapped,
         })
     }
 
@@ -60,7 +63,7 @@ impl Record {
     pub(crate) fn without_members(dir: &Path) -> Result<Self> {
         let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0 };
         let cgroups = cgroup::place(&layout.cgroup())?.dirs;
-        Ok(Self { layout, choices: Choices::default(), cgroups })
+        Ok(Self { layout, choices: Choices::default(), cgroups, is_bootstrapped: false })
     }
 
     /// Reads the record in a directory, as it was written; `None` if there is none.
@@ -127,7 +130,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Record::load(dir.path()).unwrap(), None);
         let layout = Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2 };
-        let record = Record { layout, choices: Choices::default(), cgroups: vec!["/sys/fs/cgroup/x".into()] };
+        let record = Record {
+            layout,
+            choices: Choices::default(),
+            cgroups: vec!["/sys/fs/cgroup/x".into()],
+            is_bootstrapped: true,
+        };
         record.store().unwrap();
         assert_eq!(Record::load(dir.path()).unwrap(), Some(record));
     }

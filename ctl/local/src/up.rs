@@ -126,7 +126,7 @@ fn new_cluster(dir: &Path, wish: &Wish) -> Result<Record> {
     };
     choose(&mut choices, wish);
     choices.timing = config::timing(wish.timing.as_deref().unwrap_or_default(), choices.hollow);
-    Ok(Record { layout, choices, cgroups: place.dirs })
+    Ok(Record { layout, choices, cgroups: place.dirs, is_bootstrapped: false })
 }
 
 fn choose(choices: &mut Choices, wish: &Wish) {

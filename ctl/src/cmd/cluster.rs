@@ -1,4 +1,4 @@
-//! `cluster`: shows the status of the cluster, and makes certificates for a new one.
+//! `cluster`: shows the status of the cluster, founds a new one, and makes its certificates.
 
 use super::{certificate, style};
 use crate::client::Client;
@@ -9,7 +9,7 @@ use crate::output::status::{has_majority, is_led};
 use crate::output::{self, Format, Out};
 use clap::Subcommand;
 use dray_proto::v1::cluster_client::ClusterClient;
-use dray_proto::v1::{StatusRequest, StatusResponse};
+use dray_proto::v1::{BootstrapRequest, ResumeRequest, StatusRequest, StatusResponse};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -29,7 +29,23 @@ Examples:
   clusterctl cluster status -o json
 
 This works without a majority of the schedulers, too. The exit code is 1 if no scheduler leads,
-a scheduler can't be reached, or a node is silent or lost.";
+a scheduler can't be reached or isn't a member, the cluster is on hold, or a node is silent, lost
+or refused.";
+
+const BOOTSTRAP_HELP: &str = "\
+Examples:
+  clusterctl cluster bootstrap
+
+Run this once, after all schedulers have started for the first time. Until then they wait, because
+an empty data directory could also be a replaced disk. Repeating the command changes nothing.";
+
+const RESUME_HELP: &str = "\
+Examples:
+  clusterctl cluster resume            say what would be lost
+  clusterctl cluster resume --force
+
+A cluster is on hold when its schedulers' data is older than what nodes have already seen. If newer
+data exists, put that back instead. See docs/recovery.md.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -39,6 +55,20 @@ enum Command {
         /// Output format
         #[arg(short, long, value_enum, default_value_t)]
         output: Format,
+    },
+    /// Found a new cluster on schedulers that have no data yet
+    #[command(after_help = BOOTSTRAP_HELP)]
+    Bootstrap {
+        /// Found it even though nodes of another cluster call these schedulers
+        #[arg(long)]
+        force: bool,
+    },
+    /// End a hold: go on with the schedulers' older data, and undo what happened since
+    #[command(after_help = RESUME_HELP)]
+    Resume {
+        /// Really do it: tasks that have started or migrated since are stopped
+        #[arg(long)]
+        force: bool,
     },
     /// Make the certificate authority of a new cluster
     Init(certificate::InitArgs),
@@ -50,9 +80,41 @@ enum Command {
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { output } => show(*output, &Client::new(connection)?, out).await,
+        Command::Bootstrap { force } => {
+            bootstrap(BootstrapRequest { force: *force }, &Client::new(connection)?, out).await
+        }
+        Command::Resume { force: false } => explain_resume(&Client::new(connection)?).await,
+        Command::Resume { force: true } => resume(&Client::new(connection)?, out).await,
         Command::Init(args) => certificate::init(args, out),
         Command::Certificate(args) => certificate::issue(args, out),
     }
+}
+
+async fn bootstrap(request: BootstrapRequest, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    let done = client.call(async |channel| ClusterClient::new(channel).bootstrap(request).await).await?;
+    out.line(format!(
+        "cluster {} {}",
+        done.cluster_id,
+        if done.created { "created" } else { "already exists" }
+    ))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
+    let Some(hold) = status(client).await?.hold else { anyhow::bail!("the cluster is not on hold") };
+    let nodes: Vec<String> = hold.nodes.into_keys().collect();
+    anyhow::bail!(
+        "resuming makes all nodes follow the older log: on {}, tasks that have started or migrated since are stopped, and \
+         tasks restart where that log has them. Read docs/recovery.md, then repeat this with --force",
+        nodes.join(", ")
+    )
+}
+
+async fn resume(client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    let request = ResumeRequest { request_id: super::request_id() };
+    let done = client.call(async |channel| ClusterClient::new(channel).resume(request.clone()).await).await?;
+    out.line(format!("the cluster goes on as generation {}", done.generation))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Asks a scheduler for the status of all schedulers. This works without a leader.

@@ -433,6 +433,20 @@ impl Cluster for Fake {
         (self.0.status)(request.into_inner()).map(Response::new)
     }
 
+    async fn bootstrap(
+        &self,
+        _: Request<wire::BootstrapRequest>,
+    ) -> Result<Response<wire::BootstrapResponse>, Status> {
+        Err(Status::unimplemented("bootstrap"))
+    }
+
+    async fn resume(
+        &self,
+        _: Request<wire::ResumeRequest>,
+    ) -> Result<Response<wire::ResumeResponse>, Status> {
+        Err(Status::unimplemented("resume"))
+    }
+
     async fn list_events(
         &self,
         request: Request<wire::ListRequest>,

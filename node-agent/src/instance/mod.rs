@@ -25,6 +25,6 @@ pub(crate) use trees::{disk_bytes, trees, upper_dir};
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
     Contents, Home, close_volumes, copy_dir, discard, grow_in_use, home as volume_home, open_volumes,
-    remove_file, sweep_imports, thaw_all, volumes,
+    remove_file, stored_volumes, sweep_imports, thaw_all, volumes,
 };
 pub(crate) use written::{Demand, written_bytes};

@@ -6,18 +6,19 @@
 
 use super::{Agent, News};
 use crate::handle::Message;
+use crate::instance::stored_volumes;
 use crate::machine::Place;
 use agent_core::Reports;
 use agent_core::report::files;
 use anyhow::{Context as _, Result, bail};
 use container_runtime::boot_ms;
-use dray_model::VolumeDir;
 use dray_model::assignment::{Assignment, AssignmentDiff, CopyReport, ImageReport};
 use dray_model::ids::CheckpointName;
+use dray_model::{LogPosition, VolumeDir};
 use dray_proto::search::{Attached, Search, SearchError};
 use dray_proto::v1::agent_message::Message as ToScheduler;
 use dray_proto::v1::scheduler_message::Message as FromScheduler;
-use dray_proto::v1::{AgentMessage, Heartbeat, Report, SchedulerMessage, TransferProgress, Welcome};
+use dray_proto::v1::{AgentMessage, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress, Welcome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -34,19 +35,20 @@ pub(crate) async fn keep(agent: Agent, news: News) {
     let machine = &agent.machine;
     let mut search =
         Search::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
-    let mut refusal = String::new();
+    let mut refusals = BTreeSet::new();
     loop {
         match attach(&agent, &mut search, news.clone()).await {
             Ok(mut session) => {
-                refusal.clear();
+                refusals.clear();
                 let ended = session.run().await;
                 let ended = ended.err().unwrap_or_else(|| anyhow::anyhow!("closed"));
                 tracing::warn!("detached: {ended:#}");
             }
-            Err(error) => match error.downcast_ref().and_then(SearchError::version_refusal) {
-                Some(message) if message != refusal => {
-                    tracing::error!("the leader refuses this agent: {message}");
-                    refusal = message.into();
+            Err(error) => match error.downcast_ref().and_then(SearchError::lasting_refusal) {
+                Some(message) if refusals.insert(message.to_owned()) => {
+                    tracing::error!(
+                        "a scheduler refuses this agent, so containers, images and volumes stay as they are: {message}"
+                    );
                 }
                 Some(_) | None => tracing::debug!("look for the leader: {error:#}"),
             },
@@ -57,7 +59,10 @@ pub(crate) async fn keep(agent: Agent, news: News) {
 
 async fn attach(agent: &Agent, search: &mut Search, news: News) -> Result<Session> {
     let hello = (agent.machine.config.name.clone(), agent.machine.describe());
-    let Attached { scheduler, say, hear } = search.attach(hello.into(), WELCOME_TIMEOUT).await?;
+    let volumes = agent.machine.blocking(|machine| Ok(stored_volumes(machine))).await?;
+    let volumes = volumes.into_iter().map(|(dir, size_bytes)| (dir.into(), size_bytes)).collect();
+    let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };
+    let Attached { scheduler, say, hear } = search.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::begin(agent.clone(), say, hear, news).await?;
     tracing::info!(scheduler, "attached");
     Ok(session)
@@ -97,6 +102,9 @@ impl Session {
         let Some(FromScheduler::Welcome(welcome)) = first.and_then(|first| first.message) else {
             bail!("the scheduler didn't say welcome");
         };
+        // The scheduler has checked that already. But it is this node's containers that are at stake.
+        let position = LogPosition::from(welcome.position.context("the scheduler names no cluster")?);
+        agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
         let (place, lease_ms) = (place(&welcome)?, welcome.lease_ms);
         agent.node.tell(Message::Joined { place, lease_ms }).await;
         Ok(Session {

@@ -5,13 +5,15 @@
 //! written, because a directory is full, the agent goes on all the same. So whatever can't be undone waits for an
 //! assignment of a leader, whose generation isn't zero.
 //!
-//! There are two files. One has the node's place in the cluster, which never changes; it is synced to the disk. The
+//! There are two main files. One has the node's place in the cluster, which never changes; it is synced to the disk. The
 //! other has the assignment. Containers don't outlive a reboot, and the assignment needn't, either: it lies in the
-//! run directory and isn't synced, because frozen tasks would have to wait for the disk.
+//! run directory and isn't synced, because frozen tasks would have to wait for the disk. Only its log position is copied
+//! to a third file a moment later, so that a rebooted node still knows its cluster, and how far that had come.
 
 use crate::machine::{Place, private_dir};
 use anyhow::{Context, Result};
 use container_runtime::{replace_file, replace_file_durably};
+use dray_model::LogPosition;
 use dray_model::assignment::Assignment;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,7 +21,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// The two files of the ledger.
+/// The files of the ledger.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     dir: PathBuf,
@@ -67,6 +69,10 @@ impl Ledger {
         self.dir.join("ledger.json")
     }
 
+    fn position_path(&self) -> PathBuf {
+        self.dir.join("position.json")
+    }
+
     fn assignment_path(&self) -> PathBuf {
         self.run_dir.join("assignment.json")
     }
@@ -82,7 +88,13 @@ impl Ledger {
         });
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
         let assignment = accepted.map(|accepted| accepted.assignment).unwrap_or_default();
-        Ok(Page { standing, assignment: Assignment { generation: 0, ..assignment } })
+        let position = LogPosition::latest([read(&self.position_path())?, assignment.position]);
+        Ok(Page { standing, assignment: Assignment { generation: 0, position, ..assignment } })
+    }
+
+    /// Makes an assignment's log position outlive a reboot. This waits for the disk.
+    pub(crate) fn write_position(&self, position: &LogPosition) -> Result<()> {
+        replace(&self.position_path(), position, replace_file_durably)
     }
 
     /// Writes the ledger. If the agent is killed meanwhile, each file is the old one or the new. If the directory of
@@ -185,6 +197,19 @@ mod tests {
         assert_eq!(rebooted.read().unwrap(), Page { assignment: Assignment::default(), ..page() });
         std::fs::write(rebooted.assignment_path(), b"{\"boot_id\":").unwrap();
         assert_eq!(rebooted.read().unwrap().standing, page().standing);
+    }
+
+    #[test]
+    fn the_log_position_survives_a_reboot() {
+        let dir = tempfile::tempdir().unwrap();
+        let at =
+            |index| LogPosition { cluster: dray_model::ClusterId(1), generation: 1, leadership: 2, index };
+        let assignment = Assignment { position: Some(at(9)), ..page().assignment };
+        ledger(dir.path()).write(&Page { assignment, ..page() }).unwrap();
+        ledger(dir.path()).write_position(&at(7)).unwrap();
+        assert_eq!(ledger(dir.path()).read().unwrap().assignment.position, Some(at(9)));
+        let rebooted = Ledger { boot_id: "another".into(), ..ledger(dir.path()) };
+        assert_eq!(rebooted.read().unwrap().assignment.position, Some(at(7)));
     }
 
     #[test]

@@ -32,6 +32,9 @@ use tokio_util::sync::CancellationToken;
 /// The pause before the ledger is written again if it couldn't be written, in milliseconds.
 const LEDGER_RETRY_MS: u64 = 1_000;
 
+/// The pause after the log position was synced to the disk. Assignments change many times per second during a migration.
+const POSITION_SYNC_PAUSE: Duration = Duration::from_secs(2);
+
 /// The state of the node task.
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -91,6 +94,11 @@ impl Node {
 
     /// Runs the node task as long as the agent runs.
     pub(crate) async fn run(mut self) -> Result<()> {
+        tokio::spawn(sync_positions(
+            self.machine.clone(),
+            self.ledger.clone(),
+            self.ends.assignment.subscribe(),
+        ));
         loop {
             if self.ledger_due_ms.is_some_and(|at_ms| at_ms <= unix_ms()) {
                 self.write_ledger().await;
@@ -221,6 +229,23 @@ impl Node {
                 tokio::spawn(life::renew(self.parts.life.clone(), id));
             }
         }
+    }
+}
+
+/// Copies the log position of accepted assignments to the disk, beside the node task, which must never wait for that.
+async fn sync_positions(
+    machine: Machine,
+    ledger: Arc<Ledger>,
+    mut accepted: watch::Receiver<Arc<Assignment>>,
+) {
+    while accepted.changed().await.is_ok() {
+        let Some(position) = accepted.borrow_and_update().position else { continue };
+        let ledger = ledger.clone();
+        if let Err(error) = machine.blocking(move |_| ledger.write_position(&position)).await {
+            tracing::warn!("failed to persist the log position; retrying: {error:#}");
+            accepted.mark_changed();
+        }
+        tokio::time::sleep(POSITION_SYNC_PAUSE).await;
     }
 }
 

@@ -3,8 +3,10 @@
 //! Any scheduler will do. A node begins with one that its name chooses, so that the nodes share them out, and goes on to the next whenever
 //! one is lost. All of them refuse to answer while none knows a leader; then the node asks for what they last knew.
 
+use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow};
+use dray_model::LogPosition;
 use dray_model::places::{Places, Wish};
 use dray_proto::connect::Whom;
 use dray_proto::v1::places_client::PlacesClient;
@@ -50,15 +52,21 @@ impl Line {
 }
 
 /// Keeps a line for ever.
-pub(super) async fn keep(machine: Machine, news: mpsc::Sender<News>) {
+pub(super) async fn keep(machine: Machine, node: NodeHandle, news: mpsc::Sender<News>) {
     let schedulers = &machine.config.schedulers;
     let mut next = first_of(schedulers.len(), machine.config.name.as_str());
     let (mut failures, mut pause) = (0_usize, PAUSES[0]);
+    let mut seen = None;
     loop {
+        // Once another leader has admitted this node, its log counts, even if it lacks what an earlier stream has told.
+        let assigned = node.assignment().position;
+        let is_current =
+            |told: &LogPosition| assigned.is_some_and(|assigned| assigned.leadership == told.leadership);
+        seen = LogPosition::latest([seen.filter(is_current), assigned]);
         let scheduler = schedulers[next % schedulers.len()];
         // By then each was asked for what is true now.
         let accept_old = failures >= schedulers.len();
-        match talk(&machine, scheduler, accept_old, &news).await {
+        match talk(&machine, scheduler, accept_old, &mut seen, &news).await {
             Ok(()) => (failures, pause) = (0, PAUSES[0]),
             Err(error) => {
                 tracing::debug!(%scheduler, accept_old, "ask another one where addresses are: {error:#}");
@@ -78,28 +86,30 @@ fn first_of(schedulers: usize, node: &str) -> usize {
     node.bytes().map(usize::from).sum::<usize>() % schedulers
 }
 
-/// Calls a scheduler and passes on what it tells. An error if it has told nothing.
+/// Calls a scheduler and passes on what it tells. An error if it has told nothing. A scheduler whose log lacks `seen` refuses.
 async fn talk(
     machine: &Machine,
     scheduler: SocketAddr,
     accept_old: bool,
+    seen: &mut Option<LogPosition>,
     news: &mpsc::Sender<News>,
 ) -> Result<()> {
     let channel = machine.credentials.channel_to(&scheduler.to_string(), Whom::AnyScheduler)?;
     let (wishes, wished) = mpsc::channel(QUEUE);
-    wishes.send(Wish { accept_old, catalog: true, ..Wish::default() }.into()).await?;
+    wishes.send(Wish { seen: *seen, accept_old, catalog: true, ..Wish::default() }.into()).await?;
     let mut client = PlacesClient::new(channel);
     let told = timeout(BEGIN_TIMEOUT, client.follow(ReceiverStream::new(wished))).await;
     let told = told.context("it doesn't answer")??.into_inner();
     let closed = CancellationToken::new();
     let line = Line { wishes, _open: closed.clone().drop_guard() };
     news.send(News::Connected(line)).await?;
-    listen(told, &closed, news).await
+    listen(told, &closed, seen, news).await
 }
 
 async fn listen(
     mut told: Streaming<FollowResponse>,
     closed: &CancellationToken,
+    seen: &mut Option<LogPosition>,
     news: &mpsc::Sender<News>,
 ) -> Result<()> {
     let mut has_told = false;
@@ -110,7 +120,11 @@ async fn listen(
             () = closed.cancelled() => return Err(anyhow!("it has left a question without an answer")),
         };
         match heard {
-            Ok(Some(places)) => news.send(News::Told(places.try_into()?)).await?,
+            Ok(Some(places)) => {
+                let places = Places::try_from(places)?;
+                *seen = LogPosition::latest([*seen, places.position]);
+                news.send(News::Told(places)).await?;
+            }
             Ok(None) | Err(_) if has_told => return Ok(()),
             Ok(None) => return Err(anyhow!("it has ended the stream")),
             Err(status) => return Err(anyhow!("{}: {}", status.code(), status.message())),

@@ -119,6 +119,11 @@ impl Map {
         self.assigned.iter().filter(is_new).map(|(address, _)| address).chain(gone).copied().collect()
     }
 
+    /// Lets any scheduler's answer replace what was told so far.
+    pub(super) fn forget_indexes(&mut self) {
+        self.followed.values_mut().flatten().for_each(|told| told.index = 0);
+    }
+
     /// Takes in what a scheduler tells. An address that nobody has, or this node, is followed no more: whoever wants to reach it asks
     /// again.
     pub(super) fn tell(&mut self, places: &Places) {
@@ -165,7 +170,7 @@ mod tests {
     }
 
     fn told(index: u64, node: Option<Ipv4Addr>) -> Places {
-        Places { index, nodes: [(TASK, node)].into(), catalog: None }
+        Places { index, position: None, nodes: [(TASK, node)].into(), catalog: None }
     }
 
     fn follow() -> Wish {

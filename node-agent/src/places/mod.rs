@@ -18,6 +18,7 @@ use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow};
 use container_network::{NodeNetwork, Question};
+use dray_model::assignment::Assignment;
 use line::{Line, News};
 use map::{Map, Place};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,9 +51,10 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -
         waiting: Waiting::default(),
         line: None,
         catalog,
+        cluster_generation: None,
     };
     let (news, mut told) = mpsc::channel(16);
-    let calling = line::keep(machine.clone(), news);
+    let calling = line::keep(machine.clone(), node.clone(), news);
     tokio::pin!(calling);
     let (mut look, mut leave) = (interval(LOOK), interval(LEAVE_INTERVAL));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -74,8 +76,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -
             changed = assignment.changed() => {
                 changed.context("the node task has ended")?;
                 let assignment = assignment.borrow_and_update().clone();
-                let changed = finder.map.assign(&assignment);
-                finder.settle(changed).await;
+                finder.assign(&assignment).await;
             }
             _ = look.tick() => {
                 heard.clear();
@@ -96,9 +97,24 @@ struct Finder<'a> {
     line: Option<(Line, Instant)>,
     /// Kept for others.
     catalog: Catalog,
+    /// The cluster's generation as of the last assignment.
+    cluster_generation: Option<u64>,
 }
 
 impl Finder<'_> {
+    async fn assign(&mut self, assignment: &Assignment) {
+        let changed = self.map.assign(assignment);
+        let generation = assignment.position.map(|position| position.generation);
+        if std::mem::replace(&mut self.cluster_generation, generation)
+            .is_some_and(|old| Some(old) != generation)
+        {
+            // The log's indexes have gone back. A new line tells every followed address again.
+            self.map.forget_indexes();
+            self.line = None;
+        }
+        self.settle(changed).await;
+    }
+
     /// Somebody here wants to reach an address.
     async fn hear(&mut self, question: Question) {
         let address = question.address();

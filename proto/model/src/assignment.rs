@@ -2,6 +2,7 @@
 //! sent as a full set first and then as diffs chained by generation.
 
 use crate::checkpoint::{CheckpointFigures, CheckpointFile, Subject};
+use crate::cluster::LogPosition;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use crate::migration::{Figures, Freeze, MigrationPhase, Milestone, Side, Terms};
 use crate::several::ContainerStatus;
@@ -18,6 +19,8 @@ use std::sync::Arc;
 pub struct Assignment {
     /// Grows with every change that concerns the node.
     pub generation: u64,
+    /// The position of the log that it was computed from. `None` on a node that has never joined a cluster.
+    pub position: Option<LogPosition>,
     /// What it owns. The right to run, and the only one.
     pub tasks: BTreeMap<TaskId, TaskAssignment>,
     /// Its part in migrations that aren't over.
@@ -213,6 +216,8 @@ pub struct AssignmentDiff {
     pub base: u64,
     /// The generation it makes.
     pub generation: u64,
+    /// The position of the assignment that it makes.
+    pub position: Option<LogPosition>,
     /// `None`: removed.
     pub tasks: BTreeMap<TaskId, Option<TaskAssignment>>,
     /// `None`: removed.
@@ -245,6 +250,7 @@ impl Assignment {
         AssignmentDiff {
             base: self.generation,
             generation: next.generation,
+            position: next.position,
             tasks: diff_map(&self.tasks, &next.tasks),
             migrations: diff_map(&self.migrations, &next.migrations),
             routes: diff_map(&self.routes, &next.routes),
@@ -264,6 +270,7 @@ impl Assignment {
             return Err(WrongBase { base: diff.base, generation: self.generation });
         }
         self.generation = diff.generation;
+        self.position = diff.position;
         apply_map(&mut self.tasks, diff.tasks);
         apply_map(&mut self.migrations, diff.migrations);
         apply_map(&mut self.routes, diff.routes);
@@ -278,9 +285,8 @@ impl Assignment {
 impl AssignmentDiff {
     /// Whether it changes nothing.
     pub fn is_empty(&self) -> bool {
-        let nothing =
-            AssignmentDiff { base: self.base, generation: self.generation, ..AssignmentDiff::default() };
-        *self == nothing
+        let AssignmentDiff { base, generation, position, .. } = *self;
+        *self == AssignmentDiff { base, generation, position, ..AssignmentDiff::default() }
     }
 }
 

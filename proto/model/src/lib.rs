@@ -9,6 +9,7 @@ pub mod address;
 pub mod assignment;
 pub mod catalog;
 pub mod checkpoint;
+pub mod cluster;
 pub mod cpu;
 pub mod duration;
 pub mod event;
@@ -33,6 +34,7 @@ pub mod workload;
 
 pub use address::{ClusterCidr, Mac};
 pub use checkpoint::{Checkpoint, CheckpointPhase};
+pub use cluster::{ClusterId, LogMismatch, LogPosition};
 pub use cpu::CpuFeatures;
 pub use health::Probe;
 pub use ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId, WorkloadName};

@@ -99,6 +99,12 @@ impl VolumeDir {
         VolumeDir(format!("{volume}@i-{number}"))
     }
 
+    /// The volume that this directory was made for. The volume may have had other names since.
+    pub fn first_id(&self) -> Option<VolumeId> {
+        let mut parts = self.0.split('.');
+        format!("{}/{}", parts.next()?, parts.next()?).parse().ok()
+    }
+
     /// Whether a user has imported this copy, and it was never moved since.
     pub fn is_imported(&self) -> bool {
         self.0.contains("@i-")

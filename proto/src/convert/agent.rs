@@ -4,19 +4,31 @@ use super::checkpoint::optional;
 use super::{Invalid, each, enumerated, parsed, required, template_from_wire};
 use crate::v1 as wire;
 use crate::v1::volume_duty::Duty;
-use dray_model::VolumeDir;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointAssignment, CopyReport, ImageAssignment, ImageReport,
     MigrationAssignment, PeerNode, TaskAssignment, TaskReport, VolumeAssignment, VolumeDuty,
 };
 use dray_model::ids::{Epoch, NodeName};
 use dray_model::several::{CONTAINERS_MAX, ContainerStatus};
+use dray_model::{ClusterId, LogPosition, VolumeDir};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 /// The longest reference or digest of an image, in bytes.
 const IMAGE_NAME_MAX: usize = 512;
+
+impl From<LogPosition> for wire::LogPosition {
+    fn from(LogPosition { cluster, generation, leadership, index }: LogPosition) -> Self {
+        wire::LogPosition { cluster: cluster.0, generation, leadership, index }
+    }
+}
+
+impl From<wire::LogPosition> for LogPosition {
+    fn from(wire::LogPosition { cluster, generation, leadership, index }: wire::LogPosition) -> Self {
+        LogPosition { cluster: ClusterId(cluster), generation, leadership, index }
+    }
+}
 
 impl From<TaskAssignment> for wire::TaskAssignment {
     fn from(t: TaskAssignment) -> Self {
@@ -170,6 +182,7 @@ impl From<Assignment> for wire::Assignment {
     fn from(a: Assignment) -> Self {
         wire::Assignment {
             generation: a.generation,
+            position: a.position.map(Into::into),
             tasks: a.tasks.into_values().map(Into::into).collect(),
             migrations: a.migrations.into_values().map(Into::into).collect(),
             routes: a.routes.into_iter().map(|(ip, to)| route(ip, to)).collect(),
@@ -190,6 +203,7 @@ impl TryFrom<wire::Assignment> for Assignment {
         let checkpoints: Vec<CheckpointAssignment> = each(a.checkpoints)?;
         Ok(Assignment {
             generation: a.generation,
+            position: a.position.map(Into::into),
             tasks: tasks.into_iter().map(|t| (t.task.clone(), t)).collect(),
             migrations: migrations.into_iter().map(|m| (m.migration, m)).collect(),
             routes: a.routes.iter().map(route_from_wire).collect::<Result<_, _>>()?,
@@ -243,6 +257,7 @@ impl From<AssignmentDiff> for wire::AssignmentDiff {
         wire::AssignmentDiff {
             base: d.base,
             generation: d.generation,
+            position: d.position.map(Into::into),
             tasks: tasks.into_iter().map(|(_, t)| t.into()).collect(),
             removed_tasks,
             migrations: migrations.into_iter().map(|(_, m)| m.into()).collect(),
@@ -277,6 +292,7 @@ impl TryFrom<wire::AssignmentDiff> for AssignmentDiff {
         Ok(AssignmentDiff {
             base: d.base,
             generation: d.generation,
+            position: d.position.map(Into::into),
             tasks: join(tasks, &d.removed_tasks, "removed_tasks")?,
             migrations: join(migrations, &d.removed_migrations, "removed_migrations")?,
             routes: join(routes, &d.removed_routes, "removed_routes")?,

@@ -16,6 +16,7 @@ impl From<Wish> for wire::FollowRequest {
         wire::FollowRequest {
             follow: texts(wish.follow),
             leave: texts(wish.leave),
+            seen: wish.seen.map(Into::into),
             accept_old: wish.accept_old,
             catalog: wish.catalog,
         }
@@ -28,6 +29,7 @@ impl TryFrom<wire::FollowRequest> for Wish {
         Ok(Wish {
             follow: addresses(&request.follow, "follow")?,
             leave: addresses(&request.leave, "leave")?,
+            seen: request.seen.map(Into::into),
             accept_old: request.accept_old,
             catalog: request.catalog,
         })
@@ -41,7 +43,8 @@ impl From<Places> for wire::FollowResponse {
             underlay_ip: node.map(|node| node.to_string()).unwrap_or_default(),
         });
         let catalog = places.catalog.map(Into::into);
-        wire::FollowResponse { index: places.index, routes: routes.collect(), catalog }
+        let position = places.position.map(Into::into);
+        wire::FollowResponse { index: places.index, position, routes: routes.collect(), catalog }
     }
 }
 
@@ -54,7 +57,8 @@ impl TryFrom<wire::FollowResponse> for Places {
             Ok((parsed(&route.ip, "routes.ip")?, node))
         });
         let catalog = response.catalog.map(TryInto::try_into).transpose()?;
-        Ok(Places { index: response.index, nodes: nodes.collect::<Result<_, Invalid>>()?, catalog })
+        let position = response.position.map(Into::into);
+        Ok(Places { index: response.index, position, nodes: nodes.collect::<Result<_, Invalid>>()?, catalog })
     }
 }
 
@@ -153,10 +157,26 @@ mod tests {
         let services = [("shop".parse().unwrap(), Some(service)), ("old".parse().unwrap(), None)].into();
         let known = Node { ip: gone, public_key: "key".into(), mtu: 1450 };
         let catalog = CatalogChange { is_whole: true, services, nodes: Some([(node, known)].into()) };
-        let places =
-            Places { index: 7, nodes: [(task, Some(node)), (gone, None)].into(), catalog: Some(catalog) };
+        let position = Some(dray_model::LogPosition {
+            cluster: dray_model::ClusterId(1),
+            generation: 2,
+            leadership: 3,
+            index: 4,
+        });
+        let places = Places {
+            index: 7,
+            position,
+            nodes: [(task, Some(node)), (gone, None)].into(),
+            catalog: Some(catalog),
+        };
         assert_eq!(Places::try_from(wire::FollowResponse::from(places.clone())), Ok(places));
-        let wish = Wish { follow: [task].into(), leave: [gone].into(), accept_old: true, catalog: true };
+        let wish = Wish {
+            follow: [task].into(),
+            leave: [gone].into(),
+            seen: position,
+            accept_old: true,
+            catalog: true,
+        };
         assert_eq!(Wish::try_from(wire::FollowRequest::from(wish.clone())), Ok(wish));
         let wrong = wire::FollowRequest { follow: vec!["redis-0".into()], ..Default::default() };
         assert!(Wish::try_from(wrong).unwrap_err().to_string().contains("follow"));

@@ -192,6 +192,7 @@ impl From<(NodeName, About)> for wire::Hello {
             capabilities: Some(about.capabilities.into()),
             protocol: crate::version::newest(crate::version::AGENT_PROTOCOL),
             oldest_protocol: crate::version::AGENT_PROTOCOL,
+            ..wire::Hello::default()
         }
     }
 }

@@ -16,6 +16,7 @@ mod daemons;
 mod departure;
 mod difference;
 mod growth;
+mod hold;
 mod images;
 mod jobs;
 mod levels;
@@ -26,9 +27,12 @@ mod pause;
 mod report;
 mod secrets;
 mod tasks;
+mod unknown_volumes;
 mod updates;
 mod volumes;
 mod workloads;
+
+pub use unknown_volumes::plan_record_volumes;
 
 use crate::codec::digest_of;
 use crate::command::{Command, Op};
@@ -106,6 +110,7 @@ fn apply_steps(state: &mut State, steps: &[Op]) -> Reply {
 
 #[expect(clippy::too_many_lines, reason = "a table: one line for each kind of entry")]
 fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
+    hold::check_allows(state, op)?;
     match op {
         Op::ApplyWorkload { name, labels, spec, etag } => {
             workloads::apply(state, name, labels, spec, etag.as_deref())
@@ -213,8 +218,11 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::PauseTask { task, paused } => pause::set(state, task, *paused),
         Op::StopTask { task } => tasks::stop(state, task),
         Op::RemoveTask { task } => tasks::remove(state, task),
-        // The replica compares; the state has nothing to do with it.
-        Op::Compare { .. } => Ok(Reply::Done),
+        Op::HoldCluster { node, seen } => hold::begin(state, node, *seen),
+        Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),
+        Op::ResumeCluster => hold::resume(state),
+        // The replica does these; the state has nothing to do with them.
+        Op::TakeSnapshot | Op::Compare { .. } => Ok(Reply::Done),
     }
 }
 

@@ -40,6 +40,7 @@ pub fn assignment(state: &State, node: &NodeName) -> Assignment {
 pub fn assignment_with(state: &State, node: &NodeName, duties: &Duties) -> Assignment {
     Assignment {
         generation: state.applied(),
+        position: state.identity().position(),
         tasks: tasks(state, node).map(|task| (task.task.clone(), task)).collect(),
         migrations: migrations(state, node),
         routes: routes(state, node),

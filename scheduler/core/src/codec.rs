@@ -108,8 +108,8 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
     decode::<Tables>("the state", bytes).map(State::from_tables)
 }
 
-/// What a [`fingerprint`] is of. Replicas compare only those of the same kind.
-pub const FINGERPRINT: u8 = 3;
+/// Replicas compare a [`fingerprint`] only with one of the same release: another release may write the same state differently.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// A number that is equal for states by which the same is decided; the words for people in them may differ.
 ///

@@ -423,11 +423,29 @@ pub enum Op {
         /// The task.
         task: TaskId,
     },
+    /// Puts the cluster on hold, because a node has seen an entry that this log lacks.
+    HoldCluster {
+        /// The node.
+        node: NodeName,
+        /// The position that it has seen.
+        seen: dray_model::LogPosition,
+    },
+    /// Records volumes that a node has and the log doesn't know, so that users can see, export, attach and delete them.
+    RecordVolumes {
+        /// The node.
+        node: NodeName,
+        /// The size in bytes of each, by directory.
+        volumes: BTreeMap<VolumeDir, u64>,
+    },
+    /// Ends a hold: the operator accepts this log, in a new generation.
+    ResumeCluster,
+    /// Has every replica take a snapshot at this entry, for [`Op::Compare`]. Proposed by [`crate::Replica`] itself.
+    TakeSnapshot,
     /// Has every replica compare its snapshot with the leader's: one that
     /// differs stops. Proposed by [`crate::Replica`] itself.
     Compare {
-        /// The encoding that the digest is of; others compare nothing.
-        encoding: u8,
+        /// The release that has computed the digest; others compare nothing.
+        release: String,
         /// The snapshot's index.
         index: u64,
         /// The digest of its bytes.

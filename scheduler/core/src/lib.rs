@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 #![warn(clippy::wildcard_enum_match_arm)]
 
+pub mod admission;
 pub mod apply;
 pub mod assignment;
 pub mod checkpoints;

@@ -19,6 +19,15 @@ pub enum Refusal {
         /// The name.
         name: WorkloadName,
     },
+    /// The log has lost entries, and no operator has decided yet.
+    #[error(
+        "the cluster is on hold, because nodes have seen a newer log than the schedulers have: nothing is changed, and \
+         tasks keep running; `clusterctl cluster status` says what to do"
+    )]
+    ClusterOnHold,
+    /// There is no hold to end.
+    #[error("the cluster is not on hold")]
+    ClusterNotOnHold,
     /// No such task.
     #[error("there is no task {task}")]
     UnknownTask {
@@ -486,6 +495,8 @@ impl Refusal {
             Refusal::EtagMismatch { .. } | Refusal::Overtaken { .. } => Kind::Conflict,
             Refusal::NoAddress { .. } => Kind::Exhausted,
             Refusal::BeingDeleted { .. }
+            | Refusal::ClusterOnHold
+            | Refusal::ClusterNotOnHold
             | Refusal::NothingToUndo { .. }
             | Refusal::IsBack { .. }
             | Refusal::NoSuchRevision { .. }

@@ -8,9 +8,11 @@
 //! holds what the effects describe; nobody looks at it until the host has
 //! persisted.
 //!
-//! Membership is fixed: every voter begins with the same snapshot at index 1,
-//! which names all voters and holds an empty cluster.
+//! Membership is fixed, and in the log: [`Replica::found`] persists a first
+//! snapshot that names the cluster and all voters. Until then a replica neither
+//! campaigns nor answers, so one that has lost its data never votes again.
 
+mod continuity;
 mod draft;
 mod effects;
 mod errors;
@@ -24,21 +26,23 @@ pub use effects::{
 };
 
 pub use errors::{Fatal, NotTaken, StartError, StepError, TooOld};
-pub use setup::Config;
+pub use setup::{Config, Founding};
 
 use crate::apply::{apply, apply_nothing};
-use crate::codec::{self, EncodeError};
+use crate::codec;
 use crate::command::{Command, Op};
 use crate::level::Level;
 use crate::outcome::Concerned;
 use crate::state::State;
+use continuity::{Header, OwnLog, Verdict};
+use dray_model::{ClusterId, LogMismatch, LogPosition};
 use log::MemoryLog;
 use prost_raft::Message as _;
 use raft::prelude::{Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{RawNode, SnapshotStatus, StateRole};
-use setup::{decode, first_snapshot, raft_config};
+use setup::{check_config, decode, first_snapshot, raft_config};
 use std::collections::BTreeMap;
-use timeouts::enforce_timeout;
+use timeouts::{enforce_timeout, mix};
 
 /// One voter.
 pub struct Replica {
@@ -62,6 +66,13 @@ pub struct Replica {
     drafting: bool,
     /// What a finished snapshot has the host persist.
     compacted: Option<Persist>,
+    /// Ticks since the first entry was applied that no comparison covers; `None` if there is no such entry.
+    uncompared_ticks: Option<usize>,
+    /// Positions that other voters have sent, and that this log lacks.
+    disputed: BTreeMap<u64, LogPosition>,
+    /// What a message has revealed. The next [`Replica::ready`] returns it.
+    fatal: Option<Fatal>,
+    logger: slog::Logger,
 }
 
 impl Replica {
@@ -72,10 +83,11 @@ impl Replica {
     pub fn new(config: Config, stored: Recovered, logger: &slog::Logger) -> Result<Replica, StartError> {
         let snapshot = match &stored.snapshot {
             Some(bytes) => decode("snapshot", bytes)?,
-            None => first_snapshot(&config)?,
+            None => first_snapshot(&config, None)?,
         };
         let state = codec::decode_state(&snapshot.data)?;
         check_level(&config, state.level())?;
+        check_config(&config, &state, snapshot.get_metadata().get_conf_state())?;
         let entries: Result<Vec<Entry>, _> = stored.entries.iter().map(|e| decode("entry", e)).collect();
         let hard_state = stored.hard_state.as_deref().map(|bytes| decode("hard state", bytes)).transpose()?;
         let mut log = MemoryLog::new(snapshot);
@@ -98,7 +110,45 @@ impl Replica {
             expected: None,
             drafting: false,
             compacted: None,
+            uncompared_ticks: None,
+            disputed: BTreeMap::new(),
+            fatal: None,
+            logger: logger.clone(),
         })
+    }
+
+    /// Makes an empty replica a voter of a new cluster. Idempotent. It is durable with the next effects.
+    ///
+    /// # Errors
+    /// The replica has another cluster, or the founding doesn't name this process; nothing has changed.
+    pub fn found(&mut self, founding: &Founding) -> Result<(), StartError> {
+        let cluster = founding.cluster();
+        if let Some(own) = self.cluster() {
+            return if own == cluster { Ok(()) } else { Err(StartError::AlreadyFounded(own)) };
+        }
+        let is_named = founding.0.get(&self.config.id) == Some(&self.config.nonce);
+        if !is_named || !founding.0.keys().eq(&self.config.voters) {
+            return Err(StartError::NotAFounder);
+        }
+        let snapshot = first_snapshot(&self.config, Some(cluster))?.encode_to_vec();
+        let stored = Recovered { snapshot: Some(snapshot.clone()), ..Recovered::default() };
+        *self = Replica::new(self.config.clone(), stored, &self.logger)?;
+        self.compacted = Some(Persist { snapshot: Some(snapshot.into()), ..Persist::default() });
+        Ok(())
+    }
+
+    /// How this replica was set up.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// The term and index of the last entry in the log. Of two logs, Raft takes the one with the larger pair.
+    pub fn last_entry(&self) -> (u64, u64) {
+        (self.raw.raft.raft_log.last_term(), self.raw.raft.raft_log.last_index())
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.state.identity().cluster()
     }
 
     /// The replicated state as of the last entry that was applied here.
@@ -131,6 +181,13 @@ impl Replica {
     /// One tick of the clock has passed.
     pub fn tick(&mut self) {
         self.raw.tick();
+        self.uncompared_ticks = self.uncompared_ticks.map(|ticks| ticks + 1);
+        if self.leads()
+            && self.uncompared_ticks.take_if(|ticks| *ticks >= self.config.compare_ticks).is_some()
+        {
+            // Refused only when too much is under way; then the next entry starts the count again.
+            drop(self.append(&Command::new(self.state.clock_ms(), Op::TakeSnapshot)));
+        }
         enforce_timeout(&mut self.raw, self.config.seed);
     }
 
@@ -139,6 +196,11 @@ impl Replica {
     /// # Errors
     /// It can't be used; nothing has changed.
     pub fn step(&mut self, bytes: &[u8]) -> Result<(), StepError> {
+        let (header, bytes) = Header::decode(bytes).ok_or(StepError::NoHeader)?;
+        let theirs = header.sender.cluster;
+        if self.cluster() != Some(theirs) {
+            return Err(StepError::OtherCluster { theirs, own: self.cluster() });
+        }
         let message = Message::decode(bytes)?;
         if message.to != self.config.id {
             return Err(StepError::Misdirected { to: message.to });
@@ -147,9 +209,25 @@ impl Replica {
         if matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex) {
             return Err(StepError::Raft(raft::Error::ProposalDropped));
         }
+        if !self.is_continuous(&header, &message) {
+            return Ok(());
+        }
         let stepped = self.raw.step(message);
         enforce_timeout(&mut self.raw, self.config.seed);
         Ok(stepped?)
+    }
+
+    /// Whether Raft may see a message.
+    fn is_continuous(&mut self, header: &Header, message: &Message) -> bool {
+        let own =
+            OwnLog { identity: self.state.identity(), term: self.term(), last_index: self.last_entry().1 };
+        match continuity::judge(own, header, message) {
+            Verdict::Step => return self.fatal.is_none(),
+            Verdict::Ignore => {}
+            Verdict::Dispute => drop(self.disputed.insert(message.from, header.sender)),
+            Verdict::Stop(fatal) => self.fatal = Some(fatal),
+        }
+        false
     }
 
     /// Puts a command into the log. Its answer comes with some later effects.
@@ -163,13 +241,19 @@ impl Replica {
             return Err(NotTaken::Early { needs, level });
         }
         let before = self.raw.raft.raft_log.last_index();
-        let bytes = codec::encode_command(command)?;
-        self.raw.propose(Vec::new(), bytes).map_err(|_| NotTaken::Busy)?;
+        self.append(command)?;
         let index = before + 1;
         debug_assert_eq!(self.raw.raft.raft_log.last_index(), index, "one proposal, one entry");
         let ticket = self.ticket();
         self.proposals.insert(index, (self.raw.raft.term, ticket));
         Ok(ticket)
+    }
+
+    /// The entry's context names this leadership: see [`LogPosition::leadership`].
+    fn append(&mut self, command: &Command) -> Result<(), NotTaken> {
+        let leadership = mix(self.config.nonce ^ mix(self.term()));
+        let bytes = codec::encode_command(command)?;
+        self.raw.propose(leadership.to_be_bytes().to_vec(), bytes).map_err(|_| NotTaken::Busy)
     }
 
     /// Asks whether this voter still leads, so that what it has applied by
@@ -207,6 +291,9 @@ impl Replica {
     /// # Errors
     /// The process must stop.
     pub fn ready(&mut self) -> Result<Option<Effects>, Fatal> {
+        if let Some(fatal) = self.fatal.take() {
+            return Err(fatal);
+        }
         let persist = self.compacted.take().unwrap_or_default();
         let mut effects = Effects { persist, ..Effects::default() };
         self.fail_if_deposed(&mut effects);
@@ -229,7 +316,7 @@ impl Replica {
     /// persists before anything of these effects is seen outside.
     fn turn(&mut self, effects: &mut Effects) -> Result<(), Fatal> {
         let mut ready = self.raw.ready();
-        effects.early = envelopes(&ready.take_messages());
+        effects.early = self.envelopes(&ready.take_messages());
         if !ready.snapshot().is_empty() {
             self.restore(ready.snapshot().clone(), effects)?;
         }
@@ -243,7 +330,7 @@ impl Replica {
         if ready.must_sync() {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
-        effects.messages = envelopes(&ready.take_persisted_messages());
+        effects.messages = self.envelopes(&ready.take_persisted_messages());
         self.confirmed.extend(ready.take_read_states().iter().filter_map(|read| {
             let number = u64::from_be_bytes(read.request_ctx.as_slice().try_into().ok()?);
             Some((Ticket(number), read.index))
@@ -253,10 +340,10 @@ impl Replica {
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().set_commit(commit);
         }
-        effects.messages.extend(envelopes(&light.take_messages()));
+        effects.messages.extend(self.envelopes(&light.take_messages()));
         self.apply_entries(light.take_committed_entries(), effects)?;
         self.raw.advance_apply();
-        self.propose_comparison()?;
+        self.propose_comparison();
         enforce_timeout(&mut self.raw, self.config.seed);
         Ok(())
     }
@@ -270,13 +357,18 @@ impl Replica {
         if entry.get_entry_type() != EntryType::EntryNormal {
             return Err(Fatal::Membership { index });
         }
+        let mut wants_snapshot = index.is_multiple_of(self.snapshot_every());
         if entry.data.is_empty() {
+            self.uncompared_ticks.get_or_insert(0);
             apply_nothing(&mut self.state, index);
             effects.applied.push(Applied { index, changes: Vec::new(), concerned: Concerned::default() });
         } else {
             let command = codec::decode_command(&entry.data);
             let command = command.map_err(|cause| Fatal::Entry { index, cause })?;
             self.compare_with(&command.op)?;
+            wants_snapshot |= command.op == Op::TakeSnapshot;
+            let leadership = entry.context.first_chunk().copied().map_or(0, u64::from_be_bytes);
+            self.state.identity_mut().record(leadership, index);
             if let Op::RaiseLevel { to } = command.op {
                 check_level(&self.config, to)?;
             }
@@ -285,7 +377,7 @@ impl Replica {
             effects.applied.push(Applied { index, changes, concerned });
             self.answer(entry, outcome.result, effects);
         }
-        if !self.drafting && index.is_multiple_of(self.snapshot_every()) {
+        if wants_snapshot && !self.drafting {
             self.drafting = true;
             let voters = self.raw.store().voters().clone();
             effects.draft = Some(Draft { tables: self.state.tables().clone(), term: entry.term, voters });
@@ -304,7 +396,13 @@ impl Replica {
 
     /// Takes a leader's snapshot in place of all that is here.
     fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), Fatal> {
-        self.state = codec::decode_state(&snapshot.data)?;
+        let state = codec::decode_state(&snapshot.data)?;
+        if let Err(LogMismatch::Behind { seen }) =
+            state.identity().check_contains(self.state.identity().position().as_ref())
+        {
+            return Err(Fatal::Forked { leader: self.raw.raft.leader_id, index: seen.index });
+        }
+        self.state = state;
         check_level(&self.config, self.state.level())?;
         effects.persist.snapshot = Some(snapshot.encode_to_vec().into());
         effects.persist.clear_entries = true;
@@ -343,22 +441,25 @@ impl Replica {
 
     /// The leader has every replica compare snapshots once per snapshot. If
     /// the proposal is lost, the next snapshot's will do.
-    fn propose_comparison(&mut self) -> Result<(), EncodeError> {
+    fn propose_comparison(&mut self) {
         if std::mem::take(&mut self.compare)
             && self.leads()
             && let Some((index, digest)) = self.digest
         {
-            let op = Op::Compare { encoding: codec::FINGERPRINT, index, digest };
+            let op = Op::Compare { release: codec::RELEASE.into(), index, digest };
             let command = Command::new(self.state.clock_ms(), op);
             // Refused only when too much is under way.
-            drop(self.raw.propose(Vec::new(), codec::encode_command(&command)?));
+            drop(self.append(&command));
         }
-        Ok(())
     }
 
     fn compare_with(&mut self, op: &Op) -> Result<(), Fatal> {
-        if let Op::Compare { encoding: codec::FINGERPRINT, index, digest } = op {
-            self.expected = Some((*index, *digest));
+        if let Op::Compare { release, index, digest } = op {
+            self.expected = (release == codec::RELEASE).then_some((*index, *digest));
+        } else if *op == Op::TakeSnapshot {
+            self.uncompared_ticks = None;
+        } else {
+            self.uncompared_ticks.get_or_insert(0);
         }
         self.check_expected()
     }
@@ -366,8 +467,8 @@ impl Replica {
     /// Compares the last snapshot with the leader's, once both are there.
     fn check_expected(&self) -> Result<(), Fatal> {
         match (self.expected, self.digest) {
-            (Some((index, theirs)), Some((own_index, own))) if index == own_index && theirs != own => {
-                Err(Fatal::Diverged { index })
+            (Some((index, leaders)), Some((own_index, own))) if index == own_index && leaders != own => {
+                Err(Fatal::Diverged { index, own, leaders })
             }
             (Some(_) | None, _) => Ok(()),
         }
@@ -405,6 +506,17 @@ impl Replica {
         }
     }
 
+    fn envelopes(&self, messages: &[Message]) -> Vec<Envelope> {
+        let Some(sender) = self.state.identity().position() else { return Vec::new() };
+        let header = |to| Header { sender, disputed: self.disputed.get(&to).copied() }.encode();
+        let envelope = |message: &Message| Envelope {
+            to: message.to,
+            bytes: [header(message.to), message.encode_to_vec()].concat(),
+            snapshot: message.get_msg_type() == MessageType::MsgSnapshot,
+        };
+        messages.iter().map(envelope).collect()
+    }
+
     fn ticket(&mut self) -> Ticket {
         self.tickets += 1;
         Ticket(self.tickets)
@@ -415,15 +527,6 @@ impl Replica {
 fn check_level(config: &Config, level: Level) -> Result<(), TooOld> {
     let knows = config.knows;
     if level > knows { Err(TooOld { level, knows }) } else { Ok(()) }
-}
-
-fn envelopes(messages: &[Message]) -> Vec<Envelope> {
-    let envelope = |message: &Message| Envelope {
-        to: message.to,
-        bytes: message.encode_to_vec(),
-        snapshot: message.get_msg_type() == MessageType::MsgSnapshot,
-    };
-    messages.iter().map(envelope).collect()
 }
 
 fn log_entry(entry: &Entry) -> LogEntry {

@@ -7,6 +7,7 @@
 mod addresses;
 mod events;
 mod grants;
+mod identity;
 mod images;
 mod migrations;
 mod progress;
@@ -22,6 +23,7 @@ mod write;
 pub use addresses::Addresses;
 pub use events::Events;
 pub use grants::{Grant, Grants};
+pub use identity::{Hold, Identity};
 pub use migrations::{FINISHED_KEPT, Migrations};
 pub(crate) use requests::Known;
 pub use requests::{REQUESTS_KEPT, Requests};
@@ -53,6 +55,7 @@ pub struct Tables {
     pub(crate) level: Level,
     pub(crate) applied: u64,
     pub(crate) clock_ms: u64,
+    pub(crate) identity: Identity,
     pub(crate) addresses: Addresses,
     pub(crate) workloads: BTreeMap<WorkloadName, Workload>,
     /// Every revision's template that a task still runs, that is remembered, and the present one; pinned to one content of its
@@ -97,6 +100,7 @@ impl State {
             level: Level::FIRST,
             applied: 0,
             clock_ms: 0,
+            identity: Identity::default(),
             addresses: Addresses::new(cidr),
             workloads: BTreeMap::new(),
             templates: BTreeMap::new(),
@@ -157,6 +161,11 @@ impl State {
     /// milliseconds. Never goes back.
     pub fn clock_ms(&self) -> u64 {
         self.tables.clock_ms
+    }
+
+    /// Which cluster this is, and whether it is on hold.
+    pub fn identity(&self) -> &Identity {
+        &self.tables.identity
     }
 
     /// The cluster's address range.

@@ -3,7 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use dray_model::ids::NodeName;
-use scheduler_core::replica::{Config, Effects, Fatal, NotTaken, Recovered, Ticket, Unanswered};
+use scheduler_core::replica::{
+    Config, Effects, Fatal, Founding, NotTaken, Recovered, StartError, Ticket, Unanswered,
+};
 use scheduler_core::{Command, Level, Op, Replica, Reply, codec};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -49,6 +51,7 @@ struct Trio {
     answers: BTreeMap<(u64, Ticket), Result<Reply, Unanswered>>,
     reads: BTreeMap<(u64, Ticket), Result<u64, Unanswered>>,
     restored: u32,
+    starts: u64,
 }
 
 fn config(id: u64) -> Config {
@@ -60,13 +63,25 @@ fn config(id: u64) -> Config {
         heartbeat_ticks: 2,
         snapshot_every: 20,
         entries_kept: 5,
+        compare_ticks: 100,
+        nonce: id,
         seed: id * 77,
         knows: Level::LATEST,
     }
 }
 
-fn start(id: u64, stored: Recovered) -> Replica {
-    Replica::new(config(id), stored, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
+fn start(config: Config, stored: Recovered) -> Replica {
+    Replica::new(config, stored, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
+}
+
+fn founding() -> Founding {
+    Founding((1..=3).map(|id| (id, id)).collect())
+}
+
+fn founded(config: Config) -> Replica {
+    let mut replica = start(config, Recovered::default());
+    replica.found(&founding()).unwrap();
+    replica
 }
 
 fn cordon(node: &str) -> Command {
@@ -89,12 +104,13 @@ fn register(number: u8) -> Command {
 impl Trio {
     fn new() -> Trio {
         Trio {
-            replicas: (1..=3).map(|id| (id, start(id, Recovered::default()))).collect(),
+            replicas: (1..=3).map(|id| (id, founded(config(id)))).collect(),
             disks: (1..=3).map(|id| (id, Disk::default())).collect(),
             cut: BTreeSet::new(),
             answers: BTreeMap::new(),
             reads: BTreeMap::new(),
             restored: 0,
+            starts: 0,
         }
     }
 
@@ -160,9 +176,27 @@ impl Trio {
         panic!("nobody was elected");
     }
 
+    /// Ticks until a voter has to stop.
+    fn fatal(&mut self) -> Fatal {
+        let mut tick = || {
+            self.replicas.values_mut().for_each(Replica::tick);
+            self.settle().err()
+        };
+        (0..300).find_map(|_| tick()).unwrap()
+    }
+
+    fn register(&mut self, numbers: std::ops::Range<u8>) {
+        let leader = self.leader();
+        for number in numbers {
+            self.at(leader).propose(&register(number)).unwrap();
+            self.tick(1);
+        }
+    }
+
     fn restart(&mut self, id: u64) {
-        let stored = self.disks[&id].recovered();
-        self.replicas.insert(id, start(id, stored));
+        self.starts += 1;
+        let config = Config { nonce: 100 + self.starts, ..config(id) };
+        self.replicas.insert(id, start(config, self.disks[&id].recovered()));
     }
 
     fn states(&self) -> BTreeSet<Vec<u8>> {
@@ -264,21 +298,14 @@ fn a_replica_whose_state_differs_stops() {
         trio.settle().unwrap();
     }
     let index = 20;
-    let op = Op::Compare { encoding: codec::FINGERPRINT, index, digest: 7 };
+    let op = Op::Compare { release: codec::RELEASE.into(), index, digest: 7 };
     trio.at(leader).propose(&Command::new(1, op)).unwrap();
-    assert!(matches!(trio.settle(), Err(Fatal::Diverged { index: 20 })));
+    assert!(matches!(trio.settle(), Err(Fatal::Diverged { index: 20, leaders: 7, .. })));
 }
 
 #[test]
 fn an_entry_of_the_next_level_waits_for_the_raise_and_an_old_scheduler_stops_at_it() {
-    let upgraded = |id| {
-        let config = Config { knows: Level::TEST_NEXT, ..config(id) };
-        (
-            id,
-            Replica::new(config, Recovered::default(), &slog::Logger::root(slog::Discard, slog::o!()))
-                .unwrap(),
-        )
-    };
+    let upgraded = |id| (id, founded(Config { knows: Level::TEST_NEXT, ..config(id) }));
     let mut trio = Trio::new();
     trio.replicas.extend([1, 2].map(upgraded));
     trio.cut.insert(3);
@@ -299,6 +326,61 @@ fn an_entry_of_the_next_level_waits_for_the_raise_and_an_old_scheduler_stops_at_
     });
     let said = stopped.unwrap().to_string();
     assert!(said.contains("is at level 2, and this scheduler knows levels up to 1"), "{said}");
+}
+
+#[test]
+fn states_are_compared_long_before_the_next_snapshot_is_due() {
+    let mut trio = Trio::new();
+    trio.register(0..1);
+    trio.tick(300);
+    let follower = trio.leader() % 3 + 1;
+    let idle = trio.at(follower).state().applied();
+    trio.tick(300);
+    assert_eq!(trio.at(follower).state().applied(), idle, "an idle cluster compares nothing");
+    // A snapshot that says something else, as after a defect or a damaged memory.
+    let mut snapshot = trio.disks[&follower].snapshot.as_deref().unwrap().clone();
+    let at = snapshot.windows(16).position(|text| text == br#""cordoned":false"#).unwrap();
+    snapshot[at..at + 16].copy_from_slice(br#""cordoned":true "#);
+    trio.disks.get_mut(&follower).unwrap().snapshot = Some(snapshot.into());
+    trio.restart(follower);
+    trio.register(1..2);
+    assert!(matches!(trio.fatal(), Fatal::Diverged { index, .. } if index < 20));
+}
+
+#[test]
+fn a_wiped_voter_cannot_take_part_in_the_same_founding_again() {
+    let mut trio = Trio::new();
+    trio.register(0..3);
+    trio.disks.insert(2, Disk::default());
+    trio.restart(2);
+    assert!(matches!(trio.at(2).found(&founding()), Err(StartError::NotAFounder)));
+    trio.cut.insert(3);
+    trio.tick(100);
+    assert!(trio.replicas.values().all(|replica| !replica.leads()));
+}
+
+/// Both histories have the same terms. With 1 entry the restored one is the shorter, with 10 the longer, and with 40 it has a snapshot.
+#[test]
+fn a_voter_that_has_lost_nothing_does_not_follow_restored_ones() {
+    for written_since in [1, 10, 40] {
+        let mut trio = Trio::new();
+        trio.register(0..2);
+        let copies = trio.disks.clone();
+        (1..=3).for_each(|id| trio.restart(id));
+        trio.register(2..8);
+        trio.cut.insert(3);
+        for id in [1, 2] {
+            trio.disks.insert(id, copies[&id].clone());
+            trio.restart(id);
+        }
+        trio.register(100..100 + written_since);
+        let (complete, fork) = (trio.disks[&3].entries.clone(), trio.replicas[&1].state().nodes().len());
+        assert_eq!(fork, 2 + usize::from(written_since));
+        trio.cut.clear();
+        let fatal = trio.fatal();
+        assert!(matches!(fatal, Fatal::Forked { .. }) && fatal.needs_quarantine(), "{fatal}");
+        assert_eq!(trio.disks[&3].entries, complete);
+    }
 }
 
 #[test]

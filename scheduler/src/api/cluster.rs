@@ -1,12 +1,13 @@
 //! The service `Cluster`.
 
-use super::Api;
 use super::stream::Boxed;
 use super::watch::Watched;
+use super::{Api, WriteOptions};
+use crate::bootstrap;
 use dray_model::spec::Labels;
 use dray_proto::v1 as wire;
 use scheduler_core::waiting::Reasons;
-use scheduler_core::{Change, State};
+use scheduler_core::{Change, Op, State};
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
 use wire::cluster_server::Cluster;
@@ -28,7 +29,29 @@ impl Cluster for Api {
             schedulers,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             level: state.level().number(),
+            cluster_id: state.identity().cluster().map(|id| id.to_string()).unwrap_or_default(),
+            generation: state.identity().generation(),
+            hold: state.identity().hold().map(|hold| wire::ClusterHold {
+                since_ms: hold.since_ms,
+                nodes: hold.nodes.iter().map(|(node, seen)| (node.to_string(), seen.index)).collect(),
+            }),
         })))
+    }
+
+    async fn bootstrap(
+        &self,
+        request: Request<wire::BootstrapRequest>,
+    ) -> Result<Response<wire::BootstrapResponse>, Status> {
+        Ok(Response::new(bootstrap::run(&self.cluster, request.get_ref()).await?))
+    }
+
+    async fn resume(
+        &self,
+        request: Request<wire::ResumeRequest>,
+    ) -> Result<Response<wire::ResumeResponse>, Status> {
+        let options = WriteOptions { request_id: request.into_inner().request_id, validate_only: false };
+        let resumed = self.write(Op::ResumeCluster, options, |state, _| state.identity().generation());
+        Ok(Response::new(wire::ResumeResponse { generation: resumed.await? }))
     }
 
     async fn list_events(

@@ -34,6 +34,7 @@ impl From<ProposeError> for Status {
             ProposeError::Refused(refusal) => of_refusal(*refusal),
             ProposeError::NotLeader(leader) => not_leader(leader.as_deref()),
             ProposeError::NoLeader => with_reason(Code::Unavailable, "NoLeader", error.to_string()),
+            ProposeError::Uninitialized => ReadError::Uninitialized.into(),
             ProposeError::Unknown => with_reason(Code::Unavailable, "Unknown", error.to_string()),
             ProposeError::Overloaded => with_reason(Code::ResourceExhausted, "Overloaded", error.to_string()),
             ProposeError::Early { .. } => with_reason(Code::FailedPrecondition, "Early", error.to_string()),
@@ -46,6 +47,7 @@ impl From<ReadError> for Status {
     fn from(error: ReadError) -> Status {
         match error {
             ReadError::NotLeader(leader) => not_leader(leader.as_deref()),
+            ReadError::Uninitialized => with_reason(Code::Unavailable, "Uninitialized", error.to_string()),
             ReadError::NoLeader => with_reason(Code::Unavailable, "NoLeader", error.to_string()),
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::raft::ring::Ring;
 use dray_model::places::Places;
-use dray_model::{NodeName, TaskPhase};
+use dray_model::{LogPosition, NodeName, TaskPhase};
 use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -14,6 +14,7 @@ type Place = (Ipv4Addr, Ipv4Addr);
 #[derive(Debug, Default)]
 pub(super) struct Map {
     index: u64,
+    position: Option<LogPosition>,
     /// The underlay address of the node that has each address.
     nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
     /// The place of each task and node when it was last looked at. Of an object that was removed the state no longer says it.
@@ -24,7 +25,7 @@ impl Map {
     /// Where these addresses are.
     pub(super) fn look_up(&self, addresses: BTreeSet<Ipv4Addr>) -> Places {
         let nodes = addresses.into_iter().map(|address| (address, self.nodes.get(&address).copied()));
-        Places { index: self.index, nodes: nodes.collect(), catalog: None }
+        Places { index: self.index, position: self.position, nodes: nodes.collect(), catalog: None }
     }
 
     /// Takes in what the state has changed since the last time. Returns the addresses whose node is another one now.
@@ -52,7 +53,7 @@ impl Map {
             }
             present.insert(change, place);
         }
-        self.index = state.applied();
+        (self.index, self.position) = (state.applied(), state.identity().position());
         self.replace(present)
     }
 

@@ -14,8 +14,10 @@ use super::ring::Ring;
 use super::snapshot_file::Staged;
 use super::transport::{LinkEvent, Outgoing, Transport};
 use crate::clock::now_ms;
+use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
-use scheduler_core::replica::{Draft, Effects, Envelope, Fatal, Finished, NotTaken, Ticket, Unanswered};
+use scheduler_core::replica::{self, Draft, Effects, Envelope, Fatal, Finished, Founding, NotTaken};
+use scheduler_core::replica::{StartError, StepError, Ticket, Unanswered};
 use scheduler_core::{Clock, Command, Concerned, Level, Refusal, Replica, Reply, State};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -83,6 +85,9 @@ pub enum HostError {
     /// The disk can't be trusted.
     #[error("make the log durable")]
     Log(#[from] LogError),
+    /// The replica's data can't be trusted any more.
+    #[error(transparent)]
+    Quarantined(LogError),
     /// The thread can't be set up.
     #[error("start the replica's thread")]
     Start(#[source] std::io::Error),
@@ -93,6 +98,7 @@ enum Input {
     Read(oneshot::Sender<Result<u64, NotServed>>),
     Step(Vec<u8>),
     Transfer(u64),
+    Found(Founding, oneshot::Sender<Result<(), StartError>>),
 }
 
 /// What others may look at.
@@ -157,13 +163,15 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
         concerned: Mutex::default(),
     });
     let (drafts, drafted) = mpsc::channel(1);
-    let host = Host {
+    let mut host = Host {
         shared: shared.clone(),
         drafts,
         log: parts.log,
         transport: parts.transport,
         proposals: HashMap::new(),
         reads: HashMap::new(),
+        founded: Vec::new(),
+        other_cluster: None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(HostError::Start)?;
@@ -171,7 +179,7 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
     let run = move || {
         if let Err(error) = runtime.block_on(host.run(inputs, parts.links, drafted, parts.tick)) {
             // Whoever started it may be gone; then nobody has to know.
-            let _ = failed.send(error);
+            let _ = failed.send(host.quarantine_for(error));
         }
     };
     std::thread::Builder::new().name("replica".into()).spawn(run).map_err(HostError::Start)?;
@@ -205,6 +213,23 @@ impl Handle {
     pub async fn step(&self, message: Vec<u8>) {
         // A host that has ended needs no messages.
         let _ = self.inbox.send(Input::Step(message)).await;
+    }
+
+    /// Makes an empty replica a voter of a new cluster, durably. `None`: the host has ended.
+    pub async fn found(&self, founding: Founding) -> Option<Result<(), StartError>> {
+        let (answer, answered) = oneshot::channel();
+        self.inbox.send(Input::Found(founding, answer)).await.ok()?;
+        answered.await.ok()
+    }
+
+    /// How the replica was set up.
+    pub fn config(&self) -> replica::Config {
+        self.shared.replica.read().0.config().clone()
+    }
+
+    /// The cluster that this scheduler belongs to; `None` if its data directory is empty.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.view(|state| state.identity().cluster())
     }
 
     /// Asks for the leadership to go to another voter.
@@ -266,11 +291,15 @@ struct Host {
     transport: Transport,
     proposals: HashMap<Ticket, oneshot::Sender<Result<Applied, NotServed>>>,
     reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, NotServed>>>>,
+    /// Callers of [`Handle::found`] who wait until it is durable.
+    founded: Vec<oneshot::Sender<Result<(), StartError>>>,
+    /// The last foreign cluster that the log has warned of.
+    other_cluster: Option<ClusterId>,
 }
 
 impl Host {
     async fn run(
-        mut self,
+        &mut self,
         mut inputs: mpsc::Receiver<Input>,
         mut links: mpsc::UnboundedReceiver<LinkEvent>,
         mut drafted: mpsc::Receiver<Drafted>,
@@ -295,6 +324,7 @@ impl Host {
                 () = yield_now(), if has_more => {}
             }
             let effects = self.turn()?;
+            self.founded.drain(..).for_each(|answer| drop(answer.send(Ok(()))));
             has_more = effects.is_some();
             effects.into_iter().for_each(|effects| self.answer(effects));
             self.publish();
@@ -313,15 +343,35 @@ impl Host {
                 }
                 Input::Read(answer) => readers.push(answer),
                 Input::Transfer(to) => replica.transfer_leader(to),
-                Input::Step(message) => {
-                    if let Err(error) = replica.step(&message) {
-                        tracing::debug!(%error, "a message from another scheduler is of no use");
-                    }
-                }
+                Input::Step(message) => self.step(replica, &message),
+                Input::Found(founding, answer) => match replica.found(&founding) {
+                    Ok(()) => self.founded.push(answer),
+                    Err(error) => drop(answer.send(Err(error))),
+                },
             }
         }
         if !readers.is_empty() {
             self.read(replica, readers);
+        }
+    }
+
+    fn step(&mut self, replica: &mut Replica, message: &[u8]) {
+        match replica.step(message) {
+            Ok(()) => {}
+            Err(error @ StepError::OtherCluster { theirs, .. }) if self.other_cluster != Some(theirs) => {
+                self.other_cluster = Some(theirs);
+                tracing::warn!("{error}; see docs/recovery.md");
+            }
+            Err(error) => tracing::debug!(%error, "a message from another scheduler is of no use"),
+        }
+    }
+
+    fn quarantine_for(&self, error: HostError) -> HostError {
+        match error {
+            HostError::Replica(fatal) if fatal.needs_quarantine() => {
+                HostError::Quarantined(self.log.quarantine(fatal.to_string()))
+            }
+            other => other,
         }
     }
 
@@ -362,11 +412,12 @@ impl Host {
         let shared = &mut *parts.replica.write();
         let Some(mut effects) = shared.0.ready()? else { return Ok(None) };
         self.send(std::mem::take(&mut effects.early), &mut shared.0);
-        if let Some(draft) = effects.draft.take() {
-            self.write_down(draft)?;
-        }
         if !effects.persist.is_empty() {
             self.log.save(std::mem::take(&mut effects.persist))?;
+        }
+        // After the save, which may remove all other snapshot files.
+        if let Some(draft) = effects.draft.take() {
+            self.write_down(draft)?;
         }
         if effects.restored {
             shared.1 = Ring::new(shared.0.state().applied());

@@ -5,6 +5,7 @@
 //! DIR/lock             held while the directory is open
 //! DIR/raft.log         a WAL; its first record names the snapshot that belongs to it
 //! DIR/snapshot-<n>     magic, crc32, zstd of the snapshot
+//! DIR/quarantine       why this log must not be used; only an operator removes it
 //! ```
 //!
 //! Order of compaction: the new snapshot is on the disk, then a new `raft.log`
@@ -12,13 +13,15 @@
 //! crash in between leaves a file too many, which the next opening removes.
 
 use super::snapshot_file::{self, SnapshotError, Staged};
-use super::wal::{Opened, Wal, WalError, io_error};
+use super::wal::{Opened, Wal, WalError, io_error, sync_directory_of};
 use prost::Message;
 use scheduler_core::replica::{LogEntry, Persist, Recovered};
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+const QUARANTINE_FILE: &str = "quarantine";
 
 /// An open directory.
 #[derive(Debug)]
@@ -56,6 +59,25 @@ pub enum LogError {
     InUse {
         /// The lock.
         path: PathBuf,
+    },
+    /// A part of the data directory was removed, or a copy of it was interrupted.
+    #[error("{path} is missing, although {snapshot} exists. Nothing was changed; see docs/recovery.md")]
+    Incomplete {
+        /// The file of entries.
+        path: PathBuf,
+        /// A snapshot.
+        snapshot: PathBuf,
+    },
+    /// An earlier process found that this log can't be trusted.
+    #[error(
+        "this scheduler is quarantined ({path}): {reason}. Containers keep running; see \"Replace a scheduler's data\" in \
+         docs/recovery.md"
+    )]
+    Quarantined {
+        /// The file with the reason.
+        path: PathBuf,
+        /// Its contents.
+        reason: String,
     },
     /// An intact record that makes no sense; a defect, or another version.
     #[error("record {record} of {path} {problem}")]
@@ -98,6 +120,7 @@ impl Log {
     /// The directory is in use, or holds something that can't be trusted.
     pub fn open(directory: &Path) -> Result<(Log, Recovered), LogError> {
         let lock = lock(directory)?;
+        check_quarantine(directory)?;
         let path = directory.join("raft.log");
         let (wal, kept) = if path.exists() {
             let Opened { wal, payloads, torn } = Wal::open(&path)?;
@@ -105,17 +128,36 @@ impl Log {
                 tracing::warn!(path = %path.display(), "cut off an interrupted write at the end of the log");
             }
             (wal, replay(&path, &payloads)?)
+        } else if let Some(snapshot) =
+            snapshot_file::list(directory)?.into_iter().find(|one| one.extension().is_none())
+        {
+            return Err(LogError::Incomplete { path, snapshot });
         } else {
             (Wal::create(&path, &encode(0, None, &[]))?, Kept::default())
         };
-        snapshot_file::remove_others(directory, kept.snapshot)?;
         let snapshot = (kept.snapshot > 0).then(|| snapshot_file::read(directory, kept.snapshot));
         let recovered = Recovered {
             snapshot: snapshot.transpose()?,
             entries: kept.entries.iter().map(|entry| entry.bytes.clone()).collect(),
             hard_state: kept.hard_state.clone(),
         };
+        // Only now is it certain that they aren't needed.
+        snapshot_file::remove_others(directory, kept.snapshot)?;
         Ok((Log { directory: directory.into(), wal, kept, staged: None, _lock: lock }, recovered))
+    }
+
+    /// Keeps later processes from using this log. Returns the error with which they refuse.
+    pub fn quarantine(&self, reason: String) -> LogError {
+        let path = self.directory.join(QUARANTINE_FILE);
+        let written = std::fs::write(&path, &reason).and_then(|()| File::open(&path)?.sync_all());
+        match written.map_err(|cause| io_error("write", &path, cause)).and_then(|()| sync_directory_of(&path))
+        {
+            Ok(()) => {}
+            Err(error) => {
+                tracing::error!(%error, "failed to record the quarantine; don't restart this scheduler")
+            }
+        }
+        LogError::Quarantined { path, reason }
     }
 
     /// Where snapshots are written beforehand.
@@ -203,6 +245,15 @@ fn lock(directory: &Path) -> Result<File, LogError> {
     }
 }
 
+fn check_quarantine(directory: &Path) -> Result<(), LogError> {
+    let path = directory.join(QUARANTINE_FILE);
+    match std::fs::read_to_string(&path) {
+        Ok(reason) => Err(LogError::Quarantined { path, reason }),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(cause) => Err(io_error("read", &path, cause).into()),
+    }
+}
+
 fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<Kept, LogError> {
     let bad = |record, problem: String| LogError::Record { path: path.into(), record, problem };
     let mut kept = Kept::default();
@@ -277,6 +328,30 @@ mod tests {
         assert!(!directory.path().join("snapshot-7").exists());
         log.save(Persist { clear_entries: true, ..Persist::default() }).unwrap();
         assert!(reopened(log, directory.path()).1.entries.is_empty());
+    }
+
+    #[test]
+    fn another_format_is_named_and_left_untouched() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = ["raft.log", "snapshot-3"].map(|name| directory.path().join(name));
+        files.iter().for_each(|file| std::fs::write(file, "DRAYWAL1 and more").unwrap());
+        let error = Log::open(directory.path()).unwrap_err().to_string();
+        assert!(error.contains("DRAYWAL1") && error.contains("DRAYWAL2"), "{error}");
+        assert!(files.iter().all(|file| std::fs::read(file).unwrap() == b"DRAYWAL1 and more"));
+    }
+
+    #[test]
+    fn an_incomplete_directory_keeps_its_snapshot() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        let (mut log, _) = Log::open(directory.path()).unwrap();
+        log.save(Persist { snapshot: Some(vec![1].into()), ..Persist::default() }).unwrap();
+        drop(log);
+        std::fs::rename(path("snapshot-1"), path("snapshot-2")).unwrap();
+        assert!(matches!(Log::open(directory.path()), Err(LogError::Snapshot(_))));
+        std::fs::remove_file(path("raft.log")).unwrap();
+        assert!(matches!(Log::open(directory.path()), Err(LogError::Incomplete { .. })));
+        assert!(path("snapshot-2").exists() && !path("raft.log").exists());
     }
 
     #[test]

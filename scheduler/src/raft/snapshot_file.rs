@@ -97,13 +97,20 @@ fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
 /// Names the file or directory.
 pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError> {
     let kept = path_of(directory, number);
-    let list = std::fs::read_dir(directory).map_err(|cause| io_error("list", directory, cause))?;
-    for item in list {
-        let path = item.map_err(|cause| io_error("list", directory, cause))?.path();
-        let ours = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX));
-        if ours && path != kept {
-            std::fs::remove_file(&path).map_err(|cause| io_error("remove", &path, cause))?;
-        }
+    for path in list(directory)?.into_iter().filter(|path| *path != kept) {
+        std::fs::remove_file(&path).map_err(|cause| io_error("remove", &path, cause))?;
     }
     Ok(())
+}
+
+/// All snapshot files, those without a number included.
+///
+/// # Errors
+/// Names the directory.
+pub fn list(directory: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
+    let list =
+        || std::fs::read_dir(directory)?.map(|item| Ok(item?.path())).collect::<std::io::Result<Vec<_>>>();
+    let mut paths = list().map_err(|cause| io_error("list", directory, cause))?;
+    paths.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX)));
+    Ok(paths)
 }

@@ -18,7 +18,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-const MAGIC: [u8; 8] = *b"DRAYWAL1";
+const MAGIC: [u8; 8] = *b"DRAYWAL2";
 const HEADER: usize = 16;
 /// How much is filled with zeros at a time. Little in tests, which make many
 /// files.
@@ -52,10 +52,16 @@ pub enum WalError {
         cause: io::Error,
     },
     /// It is another kind of file.
-    #[error("{path} is not a log of this scheduler: it doesn't begin with {MAGIC:?}")]
+    #[error(
+        "{path} has the format {found:?}, and this scheduler reads only {:?}: run the release that wrote it, or choose another \
+         data_dir. Nothing was changed",
+        String::from_utf8_lossy(&MAGIC)
+    )]
     Foreign {
         /// The file.
         path: PathBuf,
+        /// Its first bytes.
+        found: String,
     },
     /// Something acknowledged is gone.
     #[error(
@@ -116,7 +122,8 @@ impl Wal {
     pub fn open(path: &Path) -> Result<Opened, WalError> {
         let bytes = std::fs::read(path).map_err(|cause| io_error("read", path, cause))?;
         if bytes.get(..MAGIC.len()) != Some(&MAGIC) {
-            return Err(WalError::Foreign { path: path.into() });
+            let found = String::from_utf8_lossy(&bytes[..bytes.len().min(MAGIC.len())]).into_owned();
+            return Err(WalError::Foreign { path: path.into(), found });
         }
         let scan = scan(&bytes);
         if let Scan { broken: Some(offset), sequence, .. } = scan

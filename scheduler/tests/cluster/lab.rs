@@ -53,11 +53,20 @@ impl Lab {
         lab
     }
 
-    fn started(mut self) -> Lab {
+    /// Starts all voters, and bootstraps their cluster.
+    pub(crate) fn started(mut self) -> Lab {
         for id in self.ids() {
             self.run(id);
         }
+        let bootstrapped = until("the bootstrap", || async { self.bootstrap(1).await.ok() });
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(bootstrapped));
         self
+    }
+
+    /// Asks a scheduler to found a cluster.
+    pub(crate) async fn bootstrap(&self, id: u64) -> Result<wire::BootstrapResponse, tonic::Status> {
+        let answer = ClusterClient::new(self.admin(id)).bootstrap(wire::BootstrapRequest::default()).await;
+        answer.map(tonic::Response::into_inner)
     }
 
     pub(crate) fn ids(&self) -> Vec<u64> {

@@ -270,6 +270,8 @@ async fn with_task() -> (Lab, FakePeer, FakeAgent) {
     let mut agent = FakeAgent::attach_with(&lab, peer.serve(&lab, "node-1").await).await;
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
+    // A node that has been silent for half a second gets no task.
+    agent.beat(1).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
     (lab, peer, agent)
 }

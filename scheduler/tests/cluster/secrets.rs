@@ -29,9 +29,9 @@ async fn until_put(lab: &Lab, is_expected: fn(&Result<(), Status>) -> bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_are_on_no_disk_and_for_no_idle_node() {
-    let mut lab = Lab::prepare(3, 100);
+    let lab = Lab::prepare(3, 100);
     fs::write(lab.path(SECRETS_KEY_FILE), [b'a'; 64]).unwrap();
-    lab.ids().into_iter().for_each(|id| lab.run(id));
+    let mut lab = lab.started();
     until_put(&lab, Result::is_ok).await;
     for number in 0..150 {
         put(&lab, &format!("hunter2-{number}")).await.unwrap();

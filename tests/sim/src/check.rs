@@ -23,6 +23,14 @@ pub enum Broken {
         /// What the user read.
         read: u64,
     },
+    /// Promise 9.
+    #[error("an accident of the control plane has stopped {instance} on node-{node}")]
+    StoppedByAccident {
+        /// The instance.
+        instance: InstanceId,
+        /// Where it ran.
+        node: u64,
+    },
     /// Promise 3.
     #[error("{task} runs on {} at once", .nodes.join(" and "))]
     RunsTwice {

@@ -4,6 +4,7 @@
 //! session is a stream: in order, until the first loss; after that nothing
 //! more arrives in that direction, and neither end is told.
 
+use crate::accidents::AccidentCounts;
 use crate::dice::Dice;
 use crate::faults::Fault;
 use crate::node::{self, FromNode, Peer};
@@ -148,6 +149,8 @@ pub struct Fabric {
     pub traps: Traps,
     /// How often a task was frozen again.
     pub refrozen: u64,
+    /// What operators' accidents have led to.
+    pub accidents: AccidentCounts,
     queue: BinaryHeap<Reverse<Entry>>,
     order: u64,
     /// Pairs that can't reach each other, in this direction.
@@ -166,6 +169,7 @@ impl Fabric {
             weather: Weather::default(),
             traps: Traps::default(),
             refrozen: 0,
+            accidents: AccidentCounts::default(),
             queue: BinaryHeap::new(),
             order: 0,
             cut: BTreeSet::new(),

@@ -15,6 +15,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
 
+pub mod accidents;
 pub mod check;
 pub mod dice;
 pub mod fabric;

@@ -24,7 +24,6 @@ use crate::user::JOB;
 use agent_core::observed::Part;
 use agent_core::reconcile::begin;
 use agent_core::{Event, Instance, Observed, Reports, Stage, reconcile};
-use dray_model::VolumeDir;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointReport, CopyReport, MigrationReport, TaskReport,
 };
@@ -34,6 +33,7 @@ use dray_model::node::{About, Capabilities};
 use dray_model::resources::Amounts;
 use dray_model::spec::Labels;
 use dray_model::task::Exit;
+use dray_model::{LogPosition, VolumeDir};
 use lease::Question;
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +71,8 @@ pub enum FromNode {
         node: NodeName,
         /// What it is.
         about: Box<About>,
+        /// The latest log position that it has acted on.
+        seen: Option<LogPosition>,
     },
     /// It is there.
     Beat {
@@ -271,6 +273,11 @@ impl Node {
     /// Its name.
     pub fn name(&self) -> NodeName {
         name(self.id)
+    }
+
+    /// The latest log position that it has acted on.
+    pub fn seen(&self) -> Option<LogPosition> {
+        self.page.position
     }
 
     fn host(&self) -> Host {

@@ -7,15 +7,18 @@
 
 mod disk;
 mod lead;
+mod operator;
 mod sessions;
+
+pub use disk::Disk;
 
 use crate::check::Broken;
 use crate::fabric::{Event as Happening, Fabric, Host, Packet};
 use crate::node::{Clock, FromNode};
 use crate::user::{Answer, Request};
-use disk::Disk;
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use lead::Leading;
+use scheduler_core::admission::Admission;
 use scheduler_core::assignment::Duties;
 use scheduler_core::liveness::Timing;
 use scheduler_core::plan::Config as Planning;
@@ -91,6 +94,8 @@ enum Proposer {
     Nobody,
     Planner,
     Hello(u64),
+    /// The hold that a node has caused in a term.
+    Hold(u64, u64),
     Report(u64),
     User(u64),
 }
@@ -120,6 +125,11 @@ pub struct Scheduler {
     leads_by: scheduler_core::Clock,
     /// The highest level that its program knows: others are installed now and then.
     pub knows: Level,
+    /// The voters that its configuration names.
+    pub peers: Vec<u64>,
+    /// Whether an operator is tampering with the schedulers: then a process may refuse to run, and the machine stays up.
+    pub is_tampered_with: bool,
+    admission: Admission,
     timing: Timing,
     planning: Planning,
     /// `None` while the process isn't there.
@@ -153,6 +163,9 @@ impl Scheduler {
             set_ms: 0,
             leads_by: scheduler_core::Clock::default(),
             knows: Level::TEST_NEXT,
+            peers: vec![1, 2, 3],
+            is_tampered_with: false,
+            admission: Admission::new(timing.lease_ms),
             timing,
             planning,
             replica: None,
@@ -185,20 +198,26 @@ impl Scheduler {
     }
 
     fn start(&mut self, seed: u64, fabric: &mut Fabric) -> Result<(), StartError> {
+        if self.disk.is_quarantined {
+            return Ok(());
+        }
         fabric.note(|| format!("scheduler-{} begins", self.id));
         let config = Config {
             id: self.id,
-            voters: vec![1, 2, 3],
+            voters: self.peers.clone(),
             cidr: "10.88.0.0/16".parse().expect("a valid range"),
             election_ticks: 10,
             heartbeat_ticks: 2,
             snapshot_every: 150,
             entries_kept: 30,
+            compare_ticks: 200,
+            nonce: self.process << 8 | self.id,
             seed: seed.wrapping_mul(31) + self.id,
             knows: self.knows,
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         self.replica = Some(Replica::new(config, self.disk.recovered(), &logger)?);
+        self.observe_leader(fabric);
         self.after(TICK_MS, Timer::Tick, fabric);
         self.after(TICK_MS / 2, Timer::Look, fabric);
         Ok(())
@@ -215,7 +234,9 @@ impl Scheduler {
         let process = self.process + 1;
         let knows = self.install(fabric);
         let anew = Scheduler::new(self.id, self.clock, self.timing, self.planning.clone());
-        *self = Scheduler { disk, history, process, knows, set_ms: self.set_ms, ..anew };
+        let Scheduler { set_ms, is_tampered_with, .. } = *self;
+        let peers = self.peers.clone();
+        *self = Scheduler { disk, history, process, knows, set_ms, peers, is_tampered_with, ..anew };
         let soon_ms = fabric.dice.delay(200..4_000, 5_000..20_000);
         self.after(away_ms.unwrap_or(soon_ms), Timer::Start, fabric);
     }
@@ -224,6 +245,7 @@ impl Scheduler {
     fn install(&self, fabric: &mut Fabric) -> Level {
         let first = self.state().is_none_or(|state| state.level() == Level::FIRST);
         match fabric.dice.range(0..10) {
+            _ if self.is_tampered_with => self.knows,
             0..=4 => Level::TEST_NEXT,
             5 | 6 if first => Level::FIRST,
             _ => self.knows,
@@ -265,6 +287,7 @@ impl Scheduler {
                         self.upgrade(fabric);
                         Ok(())
                     }
+                    Err(StartError::OtherVoters { .. }) if self.is_tampered_with => Ok(()),
                     Err(error) => Err(Broken::Stopped { id: self.id, why: format!("{error:?}") }),
                 };
             }
@@ -294,6 +317,9 @@ impl Scheduler {
     /// The process would stop for good.
     pub fn receive(&mut self, from: Host, packet: Packet, fabric: &mut Fabric) -> Result<(), Broken> {
         if self.replica.is_none() {
+            if let (Host::Node(node), Packet::Up(session, _), true) = (from, packet, self.is_tampered_with) {
+                self.say(session, node, ToNode::Closed, fabric);
+            }
             return Ok(());
         }
         match (from, packet) {
@@ -316,20 +342,30 @@ impl Scheduler {
     fn pump(&mut self, fabric: &mut Fabric) -> Result<(), Broken> {
         while self.is_free() {
             for input in std::mem::take(&mut self.waiting) {
-                let taken = self.take_in(input, fabric);
-                taken.map_err(|fatal| Broken::Stopped { id: self.id, why: format!("{fatal:?}") })?;
+                self.take_in(input, fabric).or_else(|fatal| self.stop_for(&fatal, fabric))?;
             }
             let Some(replica) = &mut self.replica else { return Ok(()) };
             match replica.ready() {
                 Ok(Some(effects)) => self.perform(effects, fabric),
                 Ok(None) => break,
                 Err(Fatal::Level(_)) => self.upgrade(fabric),
-                Err(fatal) => return Err(Broken::Stopped { id: self.id, why: format!("{fatal:?}") }),
+                Err(fatal) => self.stop_for(&fatal, fabric)?,
             }
             if let Some(what) = self.overlooked.take() {
                 return Err(Broken::Overlooked { what });
             }
         }
+        Ok(())
+    }
+
+    fn stop_for(&mut self, fatal: &Fatal, fabric: &mut Fabric) -> Result<(), Broken> {
+        if !(self.is_tampered_with && fatal.needs_quarantine()) {
+            return Err(Broken::Stopped { id: self.id, why: format!("{fatal:?}") });
+        }
+        fabric.note(|| format!("scheduler-{} is quarantined: {fatal}", self.id));
+        fabric.accidents.quarantines += 1;
+        self.crash(None, fabric);
+        self.disk.is_quarantined = true;
         Ok(())
     }
 
@@ -404,6 +440,11 @@ impl Scheduler {
             Some(Proposer::Planner) => self.step_answered(),
             Some(Proposer::Nobody) => {}
             Some(Proposer::Hello(session)) => self.registered(session, answer.result, fabric),
+            Some(Proposer::Hold(node, term)) if answer.result.is_ok() => {
+                fabric.accidents.holds += 1;
+                self.admission.note_answer(term, &crate::node::name(node));
+            }
+            Some(Proposer::Hold(..)) => {}
             Some(Proposer::Report(session)) => self.reported(session, &answer.result, fabric),
             Some(Proposer::User(request)) => {
                 let result = answer.result.ok().map(|done| done.result);

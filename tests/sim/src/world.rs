@@ -1,5 +1,6 @@
 //! Everything together.
 
+use crate::accidents::{self, AccidentCounts, Accidents};
 use crate::check::{Broken, Checker, restless};
 use crate::dice::Dice;
 use crate::fabric::{Event, Fabric, Host, Packet, Weather};
@@ -34,6 +35,8 @@ pub struct World {
     pub climate: Climate,
     /// What breaks when a migration comes so far.
     pub ambushes: Vec<Ambush>,
+    /// Copies of the schedulers' disks, and what must survive their accidents.
+    pub accidents: Accidents,
     check: Checker,
     events: u64,
 }
@@ -63,6 +66,8 @@ pub struct Figures {
     pub restored: u64,
     /// How often a task was frozen at a bad moment, and set running again.
     pub refrozen: u64,
+    /// What operators' accidents have led to.
+    pub accidents: AccidentCounts,
     /// What struck agents at which step of a move.
     pub strikes: Strikes,
 }
@@ -83,6 +88,7 @@ impl Figures {
             fetched: self.fetched + other.fetched,
             restored: self.restored + other.restored,
             refrozen: self.refrozen + other.refrozen,
+            accidents: self.accidents.plus(other.accidents),
             strikes: self.strikes.plus(&other.strikes),
         }
     }
@@ -122,7 +128,18 @@ impl World {
         let count = fabric.dice.range(0..7);
         let ambushes = (0..count).filter_map(|_| Ambush::draw(&mut fabric.dice)).collect();
         let check = Checker::new(planning);
-        World { seed, fabric, schedulers, nodes, user, climate, ambushes, check, events: 0 }
+        World {
+            seed,
+            fabric,
+            schedulers,
+            nodes,
+            user,
+            climate,
+            ambushes,
+            accidents: Accidents::default(),
+            check,
+            events: 0,
+        }
     }
 
     /// What the run was like so far.
@@ -139,19 +156,30 @@ impl World {
             fetched: self.check.fetched,
             restored: self.check.restored,
             refrozen: self.fabric.refrozen,
+            accidents: self.fabric.accidents,
             strikes: self.fabric.traps.struck,
         }
     }
 
-    /// Runs to the end: a storm, then rest.
+    /// Runs to the end: a storm, then rest. In every third run, accidents of the control plane follow.
     ///
     /// # Errors
     /// A promise was broken.
     pub fn run(&mut self) -> Result<(), Broken> {
         self.begin();
-        self.run_until(STORM_MS)?;
+        self.run_until(2)?;
+        accidents::bootstrap(self, &[1, 2, 3])?;
+        for quarter in 1..=4 {
+            self.run_until(STORM_MS * quarter / 4)?;
+            self.accidents.copy_disks(&self.schedulers);
+        }
         self.calm();
-        self.come_to_rest()
+        self.come_to_rest()?;
+        if self.seed.is_multiple_of(3) {
+            accidents::run(self)?;
+            self.come_to_rest()?;
+        }
+        Ok(())
     }
 
     fn begin(&mut self) {
@@ -176,7 +204,8 @@ impl World {
         older.for_each(|scheduler| scheduler.upgrade(&mut self.fabric));
     }
 
-    fn run_until(&mut self, end_ms: u64) -> Result<(), Broken> {
+    /// Lets everything happen that is due before this time.
+    pub(crate) fn run_until(&mut self, end_ms: u64) -> Result<(), Broken> {
         while self.fabric.now_ms < end_ms {
             self.step()?;
         }
@@ -210,6 +239,10 @@ impl World {
         self.happen(event)?;
         for sprung in self.fabric.traps.take_sprung() {
             spring(self, sprung);
+        }
+        if self.accidents.has_begun() {
+            // The other checks take the newest log for the truth.
+            return self.accidents.check(&self.nodes);
         }
         for start in self.fabric.take_starts() {
             self.check.started(&start, &self.schedulers)?;
@@ -302,7 +335,10 @@ impl World {
                     node.take_in(from, packet, fabric);
                 }
             }
-            (Host::User, Packet::Answer(answer)) => return self.user.hear(answer, fabric),
+            (Host::User, Packet::Answer(answer)) => {
+                let heard = self.user.hear(answer, fabric);
+                return if self.accidents.may_lose_writes() { Ok(()) } else { heard };
+            }
             (Host::User, _) => {}
         }
         Ok(())

@@ -41,6 +41,8 @@ fn eventful(total: &Figures) {
     assert!(total.committed > 100 && total.aborted > 300 && total.writes > 6_000, "{total:?}");
     assert!(total.copied > 100 && total.grouped > 5 && total.fetched > 20 && total.refrozen > 8, "{total:?}");
     assert!(total.restored > 40, "{total:?}");
+    let accidents = total.accidents;
+    assert!(accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10, "{total:?}");
 }
 
 /// A step of a move that never failed, or at which no agent was killed.

@@ -110,7 +110,12 @@ impl Cluster {
             let installing: Vec<_> =
                 self.machines.iter().map(|machine| scope.spawn(|| self.install_on(machine))).collect();
             installing.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("panicked"))?)
-        })
+        })?;
+        // The last scheduler may still be starting.
+        self.machines[0]
+            .guest()
+            .run("until clusterctl cluster bootstrap; do sleep 1; done", PATIENT)
+            .map(drop)
     }
 
     fn install_on(&self, machine: &Machine) -> Result<()> {
@@ -121,7 +126,8 @@ impl Cluster {
         self.on_this_machine(&["certificate", "--node", name, "--address", address])?;
         prepare(machine)?;
         for (role, holder) in [("scheduler", number), ("node", name)] {
-            for file in ["ca.pem", "cert.pem", "key.pem"] {
+            let secrets_key = (role == "scheduler").then_some("secrets.key");
+            for file in ["ca.pem", "cert.pem", "key.pem"].into_iter().chain(secrets_key) {
                 let content = std::fs::read(self.authority.join(role).join(holder).join(file))?;
                 guest.put(&format!("/etc/dray/{role}/{file}"), &content)?;
             }

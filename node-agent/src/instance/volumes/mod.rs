@@ -111,6 +111,14 @@ pub(crate) fn home(machine: &Machine, dir: &VolumeDir) -> Home {
     Home::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
 }
 
+/// The size in bytes of each complete volume or replica on this node's disk, by directory.
+pub(crate) fn stored_volumes(machine: &Machine) -> BTreeMap<VolumeDir, u64> {
+    // There is no such directory before the first volume.
+    let entries = machine.config.data_dir.join("volumes").read_dir().into_iter().flatten().flatten();
+    let dirs = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<VolumeDir>().ok());
+    dirs.filter_map(|dir| Some((dir.clone(), home(machine, &dir).image().metadata().ok()?.len()))).collect()
+}
+
 /// Where the volumes of an instance are noted. That an instance is noted here means that it may use them.
 fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
     machine.config.run_dir.join("volumes").join(id.to_string())

@@ -2,6 +2,7 @@
 
 use crate::codec::{DecodeError, EncodeError};
 use crate::level::Level;
+use dray_model::{ClusterCidr, ClusterId};
 
 /// Why a replica can't begin.
 #[derive(Debug, thiserror::Error)]
@@ -21,6 +22,25 @@ pub enum StartError {
     /// The cluster has been upgraded further than this program.
     #[error("{0}")]
     Level(#[from] TooOld),
+    /// The configuration names other voters than the log.
+    #[error(
+        "cluster {cluster} has the schedulers {stored:?}, but [peers] names {configured:?}: editing [peers] doesn't change a \
+         cluster's members, so put the missing or extra lines right"
+    )]
+    #[expect(missing_docs, reason = "the message explains each field")]
+    OtherVoters { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
+    /// The configuration names another address range than the log.
+    #[error(
+        "cluster {cluster} has the addresses {stored}, but cluster_cidr is {configured}: it can't be changed"
+    )]
+    #[expect(missing_docs, reason = "the message explains each field")]
+    OtherCidr { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
+    /// This scheduler has a cluster already.
+    #[error("this scheduler belongs to cluster {0}")]
+    AlreadyFounded(ClusterId),
+    /// The founding doesn't name this process.
+    #[error("this scheduler has restarted since the bootstrap began, or has other [peers]")]
+    NotAFounder,
     /// The empty state can't be written; a defect.
     #[error("encode the first snapshot")]
     Encode(#[from] EncodeError),
@@ -70,11 +90,39 @@ pub enum Fatal {
     #[error("the state can't be written")]
     Encode(#[from] EncodeError),
     /// This replica has made another state of the same log.
-    #[error("the state at entry {index} differs from the leader's; replace this replica's data")]
-    Diverged {
-        /// The snapshot's index.
-        index: u64,
-    },
+    #[error(
+        "this scheduler's state at entry {index} has the hash {own:016x}, and the leader's has {leaders:016x}"
+    )]
+    #[expect(missing_docs, reason = "the message explains each field")]
+    Diverged { index: u64, own: u64, leaders: u64 },
+    /// This voter's log lacks entries that it has acknowledged.
+    #[error(
+        "this scheduler has acknowledged entry {acknowledged} to scheduler {leader}, but its log ends at entry {last}: its data \
+         directory is an old copy"
+    )]
+    #[expect(missing_docs, reason = "the message explains each field")]
+    LostEntries { leader: u64, acknowledged: u64, last: u64 },
+    /// Two different entries were committed at the same index.
+    #[error(
+        "this scheduler and scheduler {leader} have committed different entries at index {index} or before: some scheduler's \
+         data directory was restored from an old copy, and this one may have the only complete log"
+    )]
+    #[expect(missing_docs, reason = "the message explains each field")]
+    Forked { leader: u64, index: u64 },
+}
+
+impl Fatal {
+    /// Whether this voter must not take part again with the same data: restarted, it could vote before it noticed the fault.
+    pub fn needs_quarantine(&self) -> bool {
+        match self {
+            Fatal::Diverged { .. } | Fatal::LostEntries { .. } | Fatal::Forked { .. } => true,
+            Fatal::Entry { .. }
+            | Fatal::Level(_)
+            | Fatal::Membership { .. }
+            | Fatal::Snapshot(_)
+            | Fatal::Encode(_) => false,
+        }
+    }
 }
 
 /// A message from another voter that can't be used.
@@ -83,6 +131,16 @@ pub enum StepError {
     /// Not a message.
     #[error("decode a raft message")]
     Decode(#[from] prost_raft::DecodeError),
+    /// Too short to be a message.
+    #[error("a raft message has no header")]
+    NoHeader,
+    /// From a scheduler of another cluster, or to one that has no cluster.
+    #[error(
+        "ignoring Raft messages of cluster {theirs}: this scheduler {}",
+        .own.map_or("has an empty data directory".into(), |own| format!("belongs to cluster {own}"))
+    )]
+    #[expect(missing_docs, reason = "the message explains each field")]
+    OtherCluster { theirs: ClusterId, own: Option<ClusterId> },
     /// For another voter.
     #[error("a raft message for voter {to}")]
     Misdirected {

@@ -4,17 +4,19 @@ use super::StartError;
 use crate::apply::apply_nothing;
 use crate::codec::{self, EncodeError};
 use crate::level::Level;
-use crate::state::{State, Tables};
+use crate::state::{Identity, State, Tables};
+use dray_model::ClusterId;
 use dray_model::address::ClusterCidr;
 use raft::ReadOnlyOption;
 use raft::prelude::{ConfState, Snapshot};
+use std::collections::BTreeMap;
 
 /// How a replica is set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// This voter.
     pub id: u64,
-    /// All voters, the same list everywhere.
+    /// All voters, in order, as the configuration names them. After the bootstrap the log has them, and they must agree.
     pub voters: Vec<u64>,
     /// The cluster's address range, the same everywhere.
     pub cidr: ClusterCidr,
@@ -27,10 +29,41 @@ pub struct Config {
     /// So many entries before a snapshot are kept, for followers that are a
     /// little behind.
     pub entries_kept: u64,
+    /// A leader has all replicas compare their states this often, if anything has changed.
+    pub compare_ticks: usize,
+    /// A random number, different in every process.
+    pub nonce: u64,
     /// Chooses the election timeouts; different on every voter.
     pub seed: u64,
     /// The highest level that this voter goes along with: [`Level::LATEST`], unless an operator holds it back or a test goes further.
     pub knows: Level,
+}
+
+/// The founding members of a cluster: the nonce of each one's process, by voter id. A scheduler that has lost its data runs in
+/// another process, so it can't take part in the same founding again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Founding(pub BTreeMap<u64, u64>);
+
+impl Founding {
+    /// Follows from the members, so two concurrent bootstraps found the same cluster.
+    pub fn cluster(&self) -> ClusterId {
+        let numbers = self.0.iter().flat_map(|(id, nonce)| [id, nonce]);
+        ClusterId(codec::digest(&numbers.flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>()))
+    }
+}
+
+/// Refuses a configuration that contradicts the log.
+pub(super) fn check_config(config: &Config, state: &State, voters: &ConfState) -> Result<(), StartError> {
+    let Some(cluster) = state.identity().cluster() else { return Ok(()) };
+    let mut stored = voters.voters.clone();
+    stored.sort_unstable();
+    if stored != config.voters {
+        return Err(StartError::OtherVoters { cluster, stored, configured: config.voters.clone() });
+    }
+    if state.cidr() != config.cidr {
+        return Err(StartError::OtherCidr { cluster, stored: state.cidr(), configured: config.cidr });
+    }
+    Ok(())
 }
 
 pub(super) fn raft_config(config: &Config, applied: u64) -> raft::Config {
@@ -51,11 +84,13 @@ pub(super) fn raft_config(config: &Config, applied: u64) -> raft::Config {
     }
 }
 
-/// What every voter begins with: an empty cluster at index 1 of term 1.
-pub(super) fn first_snapshot(config: &Config) -> Result<Snapshot, EncodeError> {
+/// What every voter starts with: an empty state at index 1 of term 1. Without a cluster there are no voters, so Raft never campaigns.
+pub(super) fn first_snapshot(config: &Config, cluster: Option<ClusterId>) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
     apply_nothing(&mut state, 1);
-    snapshot_of(state.tables(), 1, ConfState::from((config.voters.clone(), Vec::new())))
+    *state.identity_mut() = cluster.map(Identity::new).unwrap_or_default();
+    let voters = if cluster.is_some() { config.voters.clone() } else { Vec::new() };
+    snapshot_of(state.tables(), 1, ConfState::from((voters, Vec::new())))
 }
 
 pub(super) fn snapshot_of(tables: &Tables, term: u64, voters: ConfState) -> Result<Snapshot, EncodeError> {

@@ -15,7 +15,7 @@ pub(super) fn enforce_timeout(raw: &mut RawNode<MemoryLog>, seed: u64) {
 
 /// Spreads every bit of a number over all others (the finalizer of
 /// SplitMix64, Steele et al. 2014).
-fn mix(number: u64) -> u64 {
+pub(super) fn mix(number: u64) -> u64 {
     let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -63,6 +63,11 @@ impl Grants {
         }
     }
 
+    pub(super) fn skip_below(&mut self, floor: u64) {
+        let all = self.tasks.values_mut().map(|grant| &mut grant.highest).chain([&mut self.floor]);
+        all.for_each(|epoch| epoch.0 = epoch.0.max(floor));
+    }
+
     pub(super) fn retire(&mut self, task: &TaskId) {
         if let Some(grant) = self.tasks.remove(task) {
             self.floor = self.floor.max(grant.highest);

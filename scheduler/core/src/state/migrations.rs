@@ -32,6 +32,10 @@ impl Migrations {
         self.cleaned.contains(&id)
     }
 
+    pub(super) fn skip_below(&mut self, floor: u64) {
+        self.count = self.count.max(floor);
+    }
+
     pub(super) fn mark_cleaned(&mut self, id: MigrationId) {
         self.cleaned.insert(id);
     }

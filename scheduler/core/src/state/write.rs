@@ -1,7 +1,7 @@
 //! The only ways to change the state. Each keeps the indexes true, notes the change for those who watch, and notes whom it
 //! concerns: the nodes that have to be told something else from now on.
 
-use super::{Addresses, Grants, Requests, State};
+use super::{Addresses, Grants, Identity, Requests, State};
 use crate::council::Councils;
 use crate::level::Level;
 use crate::outcome::{Change, Concerned};
@@ -51,6 +51,16 @@ impl State {
         let before = self.councils().since();
         edit(&mut self.tables.councils);
         self.concerned.everyone |= self.councils().since() != before;
+    }
+
+    pub(crate) fn identity_mut(&mut self) -> &mut Identity {
+        &mut self.tables.identity
+    }
+
+    /// Gives out only epochs and migration ids above `floor` from now on.
+    pub(crate) fn skip_ids_below(&mut self, floor: u64) {
+        self.tables.grants.skip_below(floor);
+        self.tables.migrations.skip_below(floor);
     }
 
     pub(crate) fn addresses_mut(&mut self) -> &mut Addresses {

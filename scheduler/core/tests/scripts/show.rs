@@ -85,38 +85,7 @@ fn op(op: &Op) -> String {
         Op::SettleDrain { node, blocked } => {
             format!("settle the drain of {node} with {} left", blocked.len())
         }
-        Op::RestoreCheckpoint { .. }
-        | Op::NoteAccess { .. }
-        | Op::NoteSilence { .. }
-        | Op::LabelNode { .. }
-        | Op::ImportCheckpoint { .. }
-        | Op::ApplyWorkload { .. }
-        | Op::ScaleWorkload { .. }
-        | Op::RestartWorkload { .. }
-        | Op::UndoWorkload { .. }
-        | Op::HoldUpdate { .. }
-        | Op::PauseTask { .. }
-        | Op::DeleteVolume { .. }
-        | Op::AttachVolume { .. }
-        | Op::ImportVolume { .. }
-        | Op::Cordon { .. }
-        | Op::Uncordon { .. }
-        | Op::Drain { .. }
-        | Op::Rebalance { .. }
-        | Op::ImportImage { .. }
-        | Op::DeleteImage { .. }
-        | Op::PutSecret { .. }
-        | Op::DeleteSecret { .. }
-        | Op::RegisterNode { .. }
-        | Op::LoseNode { .. }
-        | Op::DeleteNode { .. }
-        | Op::TestNextLevel
-        | Op::RaiseLevel { .. }
-        | Op::ChooseCouncil { .. }
-        | Op::SettleCouncil { .. }
-        | Op::Steps { .. }
-        | Op::Report { .. }
-        | Op::Compare { .. } => panic!("not a planner's command: {op:?}"),
+        _ => panic!("not a planner's command: {op:?}"),
     }
 }
 

@@ -2,6 +2,7 @@
 //! of its own, and a few run at a time; each ends with an audit (every task runs exactly
 //! once, nothing else runs) and a look for anything left on the machine.
 
+mod accidents;
 mod bounds;
 mod bundle;
 mod carried;

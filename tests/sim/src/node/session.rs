@@ -73,7 +73,7 @@ impl Node {
             last_beat_ms: 0,
             last_heard_ms: fabric.now_ms,
         });
-        let hello = FromNode::Hello { node: self.name(), about: Box::new(self.about()) };
+        let hello = FromNode::Hello { node: self.name(), about: Box::new(self.about()), seen: self.seen() };
         self.say(hello, fabric);
     }
 

@@ -4,11 +4,14 @@ use scheduler_core::replica::{Persist, Recovered};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-#[derive(Debug, Default)]
-pub(super) struct Disk {
+/// The contents of a data directory.
+#[derive(Debug, Clone, Default)]
+pub struct Disk {
     snapshot: Option<Arc<Vec<u8>>>,
     entries: BTreeMap<u64, Vec<u8>>,
     hard_state: Option<Vec<u8>>,
+    /// Whether no process may use it.
+    pub(super) is_quarantined: bool,
 }
 
 impl Disk {

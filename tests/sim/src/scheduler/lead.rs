@@ -24,10 +24,21 @@ impl Scheduler {
         replica.is_some_and(|replica| confirmed.is_some_and(|leading| leading.term == replica.term()))
     }
 
+    pub(super) fn observe_leader(&mut self, fabric: &Fabric) {
+        if let Some(replica) = &self.replica {
+            self.admission.observe(
+                replica.state(),
+                replica.leader().is_some(),
+                self.clock.local(fabric.now_ms),
+            );
+        }
+    }
+
     pub(super) fn look(&mut self, fabric: &mut Fabric) {
+        self.observe_leader(fabric);
         let Some(replica) = &mut self.replica else { return };
         let term = replica.term();
-        if !replica.leads() {
+        if !replica.leads() || !self.admission.is_open(replica.state(), term) {
             if self.leading.take().is_some() {
                 self.close_all(fabric);
             }

@@ -4,7 +4,7 @@ use super::{Proposer, Reader, Scheduler, ToNode};
 use crate::fabric::{Fabric, Host, Packet};
 use crate::node::{FromNode, name};
 use dray_model::assignment::Assignment;
-use dray_model::ids::NodeName;
+use dray_model::{LogMismatch, LogPosition, NodeName};
 use scheduler_core::assignment::{Duties, assignment_with};
 use scheduler_core::liveness::Beat;
 use scheduler_core::replica::{Done, Unanswered};
@@ -35,13 +35,15 @@ pub(super) struct Session {
 impl Scheduler {
     pub(super) fn hear(&mut self, id: u64, node: u64, message: FromNode, fabric: &mut Fabric) {
         match message {
-            FromNode::Hello { node: name, about } => {
+            FromNode::Hello { node: name, about, seen } => {
                 let op = Op::RegisterNode { name, about };
-                if self.leads() && self.propose(op, Proposer::Hello(id), fabric) {
+                if self.admits(node, seen, fabric)
+                    && self.leads()
+                    && self.propose(op, Proposer::Hello(id), fabric)
+                {
                     self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });
                 } else {
                     let leader = self.replica.as_ref().and_then(|replica| replica.leader());
-                    let leader = leader.filter(|leader| *leader != self.id);
                     self.say(id, node, ToNode::Elsewhere { leader }, fabric);
                 }
             }
@@ -71,6 +73,21 @@ impl Scheduler {
         }
     }
 
+    /// Whether the log contains what a node has seen. If not, a leader puts the cluster on hold.
+    fn admits(&mut self, node: u64, seen: Option<LogPosition>, fabric: &mut Fabric) -> bool {
+        let Some(replica) = self.replica.as_ref().filter(|replica| replica.leads()) else { return false };
+        let (term, contains) = (replica.term(), replica.state().identity().check_contains(seen.as_ref()));
+        match contains {
+            Ok(()) => self.admission.note_answer(term, &name(node)),
+            Err(LogMismatch::Behind { seen }) if !self.admission.has_answered(term, &name(node)) => {
+                self.propose(Op::HoldCluster { node: name(node), seen }, Proposer::Hold(node, term), fabric);
+            }
+            Err(LogMismatch::OtherCluster { .. }) => fabric.accidents.foreign_calls += 1,
+            Err(LogMismatch::Behind { .. } | LogMismatch::EmptyScheduler { .. }) => {}
+        }
+        contains.is_ok()
+    }
+
     pub(super) fn propose(&mut self, op: Op, proposer: Proposer, fabric: &mut Fabric) -> bool {
         let command = Command::new(self.now_ms(fabric), op);
         let Some(Ok(ticket)) = self.replica.as_mut().map(|replica| replica.propose(&command)) else {
@@ -80,7 +97,7 @@ impl Scheduler {
         true
     }
 
-    fn say(&self, session: u64, node: u64, message: ToNode, fabric: &mut Fabric) {
+    pub(super) fn say(&self, session: u64, node: u64, message: ToNode, fabric: &mut Fabric) {
         let packet = Packet::Down(session, Box::new(message));
         fabric.stream(session, self.host(), Host::Node(node), packet);
     }

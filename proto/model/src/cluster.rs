@@ -1,0 +1,109 @@
+//! The identity of a cluster, and positions in its log.
+//!
+//! Every assignment carries the position of the log that it was computed from. An agent persists the latest one and shows it in
+//! every handshake, so that it never obeys another cluster, or a log that was restored from an old copy.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Tells clusters apart. Chosen when a cluster is bootstrapped, and never changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ClusterId(pub u64);
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// One entry in the log of one cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPosition {
+    /// The cluster whose log this is.
+    pub cluster: ClusterId,
+    /// Starts at 1, and rises whenever an operator accepts a log that has lost entries.
+    pub generation: u64,
+    /// A random number for the leader and term that wrote the entry. Term and index aren't enough: a log that was restored from
+    /// a copy uses both again, for other entries.
+    pub leadership: u64,
+    /// The entry's Raft index.
+    pub index: u64,
+}
+
+/// Why an agent must not obey a scheduler.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum LogMismatch {
+    /// They belong to different clusters.
+    #[error("the node belongs to cluster {node}, and the scheduler to cluster {scheduler}")]
+    OtherCluster {
+        /// The node's cluster.
+        node: ClusterId,
+        /// The scheduler's cluster.
+        scheduler: ClusterId,
+    },
+    /// The scheduler has no log at all.
+    #[error("the node belongs to cluster {node}, and the scheduler's data directory is empty")]
+    EmptyScheduler {
+        /// The node's cluster.
+        node: ClusterId,
+    },
+    /// The scheduler's log lacks an entry that the node has acted on.
+    #[error(
+        "the node has seen entry {} of generation {}, which the scheduler's log lacks", .seen.index, .seen.generation
+    )]
+    Behind {
+        /// The node's position.
+        seen: LogPosition,
+    },
+}
+
+impl LogPosition {
+    /// Checks what two positions alone can tell: that this one is of the same cluster as `seen`, and not earlier. Only a scheduler
+    /// can check that its log really contains `seen`.
+    ///
+    /// # Errors
+    /// An agent that has seen `seen` must not obey a scheduler that is at this position.
+    pub fn check_follows(&self, seen: &LogPosition) -> Result<(), LogMismatch> {
+        if self.cluster != seen.cluster {
+            return Err(LogMismatch::OtherCluster { node: seen.cluster, scheduler: self.cluster });
+        }
+        if self.rank() < seen.rank() { Err(LogMismatch::Behind { seen: *seen }) } else { Ok(()) }
+    }
+
+    /// The latest of some positions in one cluster's log.
+    pub fn latest(positions: impl IntoIterator<Item = Option<LogPosition>>) -> Option<LogPosition> {
+        positions.into_iter().flatten().max_by_key(LogPosition::rank)
+    }
+
+    fn rank(&self) -> (u64, u64) {
+        (self.generation, self.index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_follows_earlier_ones_of_its_cluster() {
+        let at = |cluster, generation, index| LogPosition {
+            cluster: ClusterId(cluster),
+            generation,
+            leadership: 7,
+            index,
+        };
+        let seen = at(1, 2, 50);
+        let other = LogMismatch::OtherCluster { node: ClusterId(1), scheduler: ClusterId(9) };
+        for (scheduler, verdict) in [
+            (at(1, 2, 50), Ok(())),
+            (at(1, 2, 51), Ok(())),
+            (at(1, 3, 10), Ok(())),
+            (at(1, 2, 49), Err(LogMismatch::Behind { seen })),
+            (at(1, 1, 99), Err(LogMismatch::Behind { seen })),
+            (at(9, 2, 50), Err(other)),
+        ] {
+            assert_eq!(scheduler.check_follows(&seen), verdict, "{scheduler:?}");
+        }
+    }
+}

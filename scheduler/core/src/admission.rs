@@ -1,0 +1,89 @@
+//! When a leader may start giving orders to agents.
+//!
+//! Schedulers whose data was restored from old copies can't tell that by themselves. Their log assigns migrated tasks to their
+//! former nodes and lacks newer tasks, so obeying it would run some tasks twice and stop others. Only agents know better: each
+//! shows the latest log position that it has acted on.
+//!
+//! ```text
+//! elected --after an outage--> roll call --all ready nodes answered, or a lease has passed--> open
+//!    |                             |                                                          ^ |
+//!    '--------after a failover-----|----------------------------------------------------------' |
+//!                                  '--a node is ahead of the log--> on hold <-------------------'
+//! ```
+//!
+//! During a roll call and a hold the leader plans nothing, sends no assignment and renews no lease. To the agents that is an
+//! outage of all schedulers, which containers don't notice. The hold is in the log; the rest is in one scheduler's memory.
+
+use crate::state::State;
+use dray_model::{Liveness, NodeName};
+use std::collections::BTreeSet;
+
+/// Decides whether a leader serves agents. Times are of the scheduler's monotonic clock, in milliseconds.
+#[derive(Debug, Clone)]
+pub struct Admission {
+    lease_ms: u64,
+    /// Since when, and until when, this process has known some leader without a long gap.
+    led_ms: Option<(u64, u64)>,
+    /// Whether the log is known to be the one that agents have been following.
+    is_trusted: bool,
+    roll_call: RollCall,
+}
+
+#[derive(Debug, Clone, Default)]
+struct RollCall {
+    term: u64,
+    answered: BTreeSet<NodeName>,
+    is_over: bool,
+}
+
+impl Admission {
+    /// For a process that has just started.
+    pub fn new(lease_ms: u64) -> Admission {
+        Admission { lease_ms, led_ms: None, is_trusted: false, roll_call: RollCall::default() }
+    }
+
+    /// Notes whether this scheduler knows a leader, be it itself. Call it several times per lease, on followers too.
+    pub fn observe(&mut self, state: &State, has_leader: bool, now_ms: u64) {
+        // Nobody restores a backup within half a lease.
+        if self.led_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
+            self.is_trusted = false;
+        }
+        if has_leader {
+            let since_ms = self.led_ms.map_or(now_ms, |(since_ms, _)| since_ms);
+            self.led_ms = Some((since_ms, now_ms));
+            self.is_trusted |= now_ms - since_ms >= self.lease_ms;
+        }
+        // A process that sees its cluster being bootstrapped has missed nothing.
+        self.is_trusted |= state.identity().cluster().is_none();
+    }
+
+    /// Whether this node has answered in this term. Such a node can't honestly be ahead, so a hostile one can't put the cluster
+    /// on hold again and again.
+    pub fn has_answered(&mut self, term: u64, node: &NodeName) -> bool {
+        self.roll_call_of(term).answered.contains(node)
+    }
+
+    /// Notes that the log contains a node's position, or that the hold which this node caused is in the log.
+    pub fn note_answer(&mut self, term: u64, node: &NodeName) {
+        self.roll_call_of(term).answered.insert(node.clone());
+    }
+
+    /// Whether the leader of this term may plan and serve agents.
+    pub fn is_open(&mut self, state: &State, term: u64) -> bool {
+        let is_trusted = self.is_trusted;
+        let roll_call = self.roll_call_of(term);
+        let mut ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
+        if !roll_call.is_over && (is_trusted || ready.all(|node| roll_call.answered.contains(&node.name))) {
+            roll_call.is_over = true;
+            self.is_trusted = true;
+        }
+        self.roll_call.is_over && state.identity().hold().is_none()
+    }
+
+    fn roll_call_of(&mut self, term: u64) -> &mut RollCall {
+        if self.roll_call.term < term {
+            self.roll_call = RollCall { term, ..RollCall::default() };
+        }
+        &mut self.roll_call
+    }
+}

@@ -1,0 +1,58 @@
+//! A cluster whose log has lost entries is on hold until an operator decides. See [`crate::admission`].
+
+use super::abort::abort_where;
+use super::overtaken;
+use crate::command::Op;
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::event::Level as Severity;
+use dray_model::{LogMismatch, LogPosition, NodeName, Volume};
+
+/// Generation N uses epochs and migration ids from N times this. They name directories on the nodes, and lost entries have used some.
+const IDS_PER_GENERATION: u64 = 1_000_000;
+
+/// Refuses everything that changes the cluster while it is on hold. Users can still look at tasks and export their data.
+pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
+    let is_harmless = matches!(
+        op,
+        Op::HoldCluster { .. }
+            | Op::ResumeCluster
+            | Op::NoteAccess { .. }
+            | Op::TakeSnapshot
+            | Op::Compare { .. }
+    );
+    if is_harmless || state.identity().hold().is_none() { Ok(()) } else { Err(Refusal::ClusterOnHold) }
+}
+
+pub(super) fn begin(state: &mut State, node: &NodeName, seen: LogPosition) -> Result<Reply, Refusal> {
+    let Err(mismatch @ LogMismatch::Behind { .. }) = state.identity().check_contains(Some(&seen)) else {
+        return Err(overtaken(format!("{node} is ahead of the log")));
+    };
+    let now_ms = state.clock_ms();
+    state.identity_mut().put_on_hold(node.clone(), seen, now_ms);
+    let message = format!("{mismatch}; the cluster is on hold");
+    state.event(Severity::Warning, format!("node/{node}"), "AheadOfLog", message);
+    Ok(Reply::Done)
+}
+
+pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
+    let hold = state.identity().hold().cloned().ok_or(Refusal::ClusterNotOnHold)?;
+    state.identity_mut().resume();
+    state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
+    // In the lost entries, a migration's target or a replica may have become the only current copy of a volume. So they are
+    // neither removed nor written to. The log forgets them, and records them again when their nodes report them.
+    abort_where(state, "the cluster was resumed from an old log", |_| true);
+    for volume in state.volumes().records().values().cloned().collect::<Vec<_>>() {
+        state.put_volume(Volume { copy: None, ..volume });
+    }
+    for node in state.nodes().keys().cloned().collect::<Vec<_>>() {
+        state.forget_discarded_volumes(&node);
+    }
+    let message =
+        format!("follows the older log from now on, as generation {}", state.identity().generation());
+    for node in hold.nodes.keys() {
+        state.event(Severity::Warning, format!("node/{node}"), "ClusterResumed", message.clone());
+    }
+    Ok(Reply::Done)
+}

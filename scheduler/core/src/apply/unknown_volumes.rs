@@ -1,0 +1,105 @@
+//! Volumes that a node has and the log doesn't know: the log was restored from an old copy, or the node comes from another cluster.
+//!
+//! They are recorded like volumes that their slot has left behind, such as `db-0/data.1`. No task gets one unless a user attaches it.
+
+use super::nodes::existing;
+use super::volumes::note;
+use crate::command::Op;
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::event::Level as Severity;
+use dray_model::{NodeName, Volume, VolumeDir};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Unknown volumes are recorded until a node has so many in the log. A hostile node can't fill the state beyond that.
+const VOLUMES_PER_NODE_MAX: usize = 1_000;
+
+/// The command that records the unknown ones among all volumes of a node, if there are any.
+pub fn plan_record_volumes(state: &State, node: &NodeName, all: &BTreeMap<VolumeDir, u64>) -> Option<Op> {
+    let volumes = unknown(state, node, all);
+    (!volumes.is_empty()).then(|| Op::RecordVolumes { node: node.clone(), volumes })
+}
+
+pub(super) fn record(
+    state: &mut State,
+    node: &NodeName,
+    volumes: &BTreeMap<VolumeDir, u64>,
+) -> Result<Reply, Refusal> {
+    existing(state, node)?;
+    for (dir, size_bytes) in unknown(state, node, volumes) {
+        let Some(first) = dir.first_id() else { continue };
+        let Some(id) = (1..).map(|number| first.left_behind(number)).find(|id| state.volume(id).is_none())
+        else {
+            continue;
+        };
+        let message = format!(
+            "{node} has this volume, which the log didn't know; check its contents before `clusterctl volume attach {id}`"
+        );
+        note(state, Severity::Warning, &id, "Found", message);
+        let (node, created_ms) = (node.clone(), state.clock_ms());
+        state.put_volume(Volume { id, node, dir, size_bytes, created_ms, used: true, copy: None });
+    }
+    Ok(Reply::Done)
+}
+
+fn unknown(state: &State, node: &NodeName, all: &BTreeMap<VolumeDir, u64>) -> BTreeMap<VolumeDir, u64> {
+    if all.is_empty() {
+        return BTreeMap::new();
+    }
+    let known = known_dirs(state, node);
+    let unknown = all.iter().filter(|(dir, _)| !known.contains(*dir) && dir.first_id().is_some());
+    let capacity = VOLUMES_PER_NODE_MAX.saturating_sub(known.len());
+    unknown.take(capacity).map(|(dir, size_bytes)| (dir.clone(), *size_bytes)).collect()
+}
+
+/// Every directory that the log expects on a node: volumes, replicas, volumes that are arriving, and those to be removed.
+fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
+    let volumes = state.volumes();
+    let own = volumes.on_node(node).map(|volume| &volume.dir);
+    let replicas = volumes.records().values().flat_map(|volume| &volume.copy);
+    let replicas = replicas.filter(|replica| replica.node == *node).map(|replica| &replica.dir);
+    let incoming = state.migrations().values().filter(|m| m.target == *node && m.is_undecided());
+    let incoming = incoming.flat_map(|m| volumes.of_slot(&m.task).map(|volume| volume.dir.moved(m.id)));
+    own.chain(replicas).chain(volumes.discarded_on(node)).cloned().chain(incoming).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{cluster, run};
+
+    #[test]
+    fn unknown_volumes_are_recorded_once_under_a_name_that_no_task_uses() {
+        let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
+        let dir = |text: &str| text.parse::<VolumeDir>().unwrap();
+        let id = "db-0/data".parse().unwrap();
+        run(
+            &mut state,
+            Op::ImportVolume { id, node: node.clone(), dir: dir("db-0.data.1@1"), size_bytes: 1 },
+        )
+        .unwrap();
+        state.discard_volume(&node, dir("db-0.data.2@1"));
+        let all =
+            ["db-0.data.1@1", "db-0.data.2@1", "db-0.data.3@m-7", "junk"].map(|text| (dir(text), 5)).into();
+        let op = plan_record_volumes(&state, &node, &all).unwrap();
+        (0..2).for_each(|_| drop(run(&mut state, op.clone()).unwrap()));
+        let listed =
+            state.volumes().records().values().map(|volume| format!("{} in {}", volume.id, volume.dir));
+        assert_eq!(
+            listed.collect::<Vec<_>>(),
+            ["db-0/data in db-0.data.1@1", "db-0/data.1 in db-0.data.3@m-7"]
+        );
+        assert_eq!(plan_record_volumes(&state, &node, &all), None);
+    }
+
+    #[test]
+    fn a_node_cannot_fill_the_state() {
+        let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
+        for round in 0..3 {
+            let volumes = (0..600).map(|n| (format!("a-{n}.data.{round}@1").parse().unwrap(), 1)).collect();
+            run(&mut state, Op::RecordVolumes { node: node.clone(), volumes }).unwrap();
+        }
+        assert_eq!(state.volumes().records().len(), VOLUMES_PER_NODE_MAX);
+    }
+}

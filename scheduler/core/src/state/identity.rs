@@ -1,0 +1,161 @@
+//! Which cluster a log belongs to, and which entries it has ever held.
+
+use dray_model::{ClusterId, LogMismatch, LogPosition, NodeName};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+
+/// How many leaderships are remembered. A node that was away for longer is believed.
+const LEADERSHIPS_KEPT: usize = 1_000;
+
+/// The identity of a cluster, and the ancestry of its log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    cluster: Option<ClusterId>,
+    generation: u64,
+    /// Oldest first.
+    leaderships: VecDeque<Leadership>,
+    /// The last index of the leaderships that are no longer remembered.
+    forgotten_index: u64,
+    hold: Option<Hold>,
+}
+
+/// The commands that one leader wrote in one term.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Leadership {
+    id: u64,
+    last_index: u64,
+}
+
+/// Nodes have proven that this log has lost entries. Until an operator decides, nothing is changed and no agent gets orders.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// When the first node proved it, in Unix milliseconds.
+    pub since_ms: u64,
+    /// The position that each node has seen.
+    pub nodes: BTreeMap<NodeName, LogPosition>,
+}
+
+impl Identity {
+    /// The identity of a cluster that has just been bootstrapped.
+    pub(crate) fn new(cluster: ClusterId) -> Identity {
+        Identity { cluster: Some(cluster), generation: 1, ..Identity::default() }
+    }
+
+    /// `None` on a scheduler whose data directory is empty.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.cluster
+    }
+
+    /// See [`LogPosition::generation`].
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Set while the cluster is on hold.
+    pub fn hold(&self) -> Option<&Hold> {
+        self.hold.as_ref()
+    }
+
+    /// The position of the last command that was applied.
+    pub fn position(&self) -> Option<LogPosition> {
+        let Leadership { id, last_index } = self.leaderships.back().copied().unwrap_or_default();
+        let cluster = self.cluster?;
+        Some(LogPosition { cluster, generation: self.generation, leadership: id, index: last_index })
+    }
+
+    /// Checks that this log contains what a node has seen, or that an operator has accepted its loss.
+    ///
+    /// # Errors
+    /// The node must not be told anything from this log.
+    pub fn check_contains(&self, seen: Option<&LogPosition>) -> Result<(), LogMismatch> {
+        let Some(seen) = seen else { return Ok(()) };
+        let position = self.position().ok_or(LogMismatch::EmptyScheduler { node: seen.cluster })?;
+        position.check_follows(seen)?;
+        let wrote_it = |one: &Leadership| one.id == seen.leadership && seen.index <= one.last_index;
+        let is_contained = seen.generation < self.generation
+            || seen.index <= self.forgotten_index
+            || self.leaderships.iter().rev().any(wrote_it);
+        if is_contained { Ok(()) } else { Err(LogMismatch::Behind { seen: *seen }) }
+    }
+
+    /// Records which leadership wrote the command at `index`.
+    pub(crate) fn record(&mut self, leadership: u64, index: u64) {
+        self.leaderships.pop_back_if(|last| last.id == leadership);
+        self.leaderships.push_back(Leadership { id: leadership, last_index: index });
+        if self.leaderships.len() > LEADERSHIPS_KEPT
+            && let Some(oldest) = self.leaderships.pop_front()
+        {
+            self.forgotten_index = oldest.last_index;
+        }
+    }
+
+    /// Puts the cluster on hold, or adds a node to the hold.
+    pub(crate) fn put_on_hold(&mut self, node: NodeName, seen: LogPosition, now_ms: u64) {
+        let hold = self.hold.get_or_insert_with(|| Hold { since_ms: now_ms, nodes: BTreeMap::new() });
+        hold.nodes.insert(node, seen);
+    }
+
+    /// Ends the hold with a generation that no node has seen.
+    pub(crate) fn resume(&mut self) {
+        let seen = self.hold.take().into_iter().flat_map(|hold| hold.nodes.into_values());
+        // Nodes choose what they claim to have seen. A hostile one must not use up all generations.
+        let plausible = seen.map(|seen| seen.generation).filter(|seen| *seen <= u64::from(u32::MAX));
+        self.generation = plausible.fold(self.generation, u64::max) + 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn extended(mut log: Identity, leadership: u64, index: u64) -> Identity {
+        log.record(leadership, index);
+        log
+    }
+
+    fn contains(log: &Identity, other: &Identity) -> bool {
+        log.check_contains(other.position().as_ref()).is_ok()
+    }
+
+    #[test]
+    fn a_restored_log_never_catches_up_with_what_it_lost() {
+        let copy = extended(Identity::new(ClusterId(1)), 100, 10);
+        let same_leader = extended(copy.clone(), 100, 11);
+        let next_leader = extended(same_leader.clone(), 200, 20);
+        let restored = extended(copy.clone(), 300, 500);
+        assert!(contains(&next_leader, &copy) && contains(&next_leader, &same_leader));
+        assert!(contains(&restored, &copy));
+        assert!(!contains(&copy, &same_leader));
+        assert!(!contains(&restored, &same_leader) && !contains(&restored, &next_leader));
+    }
+
+    #[test]
+    fn a_new_generation_outranks_all_that_nodes_have_seen() {
+        let copy = extended(Identity::new(ClusterId(1)), 100, 10);
+        let mut lost = extended(copy.clone(), 200, 20);
+        lost.resume();
+        let mut restored = extended(copy, 300, 12);
+        let seen = lost.position().unwrap();
+        restored.put_on_hold("node-1".parse().unwrap(), seen, 5);
+        restored.put_on_hold("liar".parse().unwrap(), LogPosition { generation: u64::MAX, ..seen }, 6);
+        assert!(!contains(&restored, &lost));
+        restored.resume();
+        assert_eq!((restored.generation(), restored.hold()), (3, None));
+        assert!(contains(&restored, &lost) && !contains(&lost, &restored));
+    }
+
+    #[test]
+    fn a_node_that_missed_many_elections_is_believed() {
+        let old = extended(Identity::new(ClusterId(1)), 1, 1);
+        let log = (2..2_000).fold(old.clone(), |log, number| extended(log, number, number));
+        assert_eq!(log.leaderships.len(), LEADERSHIPS_KEPT);
+        assert!(contains(&log, &old));
+    }
+
+    #[test]
+    fn other_clusters_are_told_apart() {
+        let (one, other) = (Identity::new(ClusterId(1)), Identity::new(ClusterId(2)));
+        assert!(!contains(&one, &other) && !contains(&Identity::default(), &one));
+        assert!(contains(&one, &Identity::default()), "a new node joins any cluster");
+    }
+}

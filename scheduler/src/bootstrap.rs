@@ -1,0 +1,164 @@
+//! Founds a new cluster, when an operator asks for it and never otherwise: an empty data directory may just as well be a
+//! replaced machine or an unmounted disk.
+
+use crate::cluster::Cluster;
+use dray_proto::status::with_reason;
+use dray_proto::v1::raft_client::RaftClient;
+use dray_proto::v1::{BootstrapRequest, BootstrapResponse, FoundRequest, SchedulerStatus};
+use futures::future::try_join_all;
+use scheduler_core::replica::Founding;
+use tonic::{Code, Status};
+
+/// What a bootstrap has to do.
+#[derive(Debug, PartialEq, Eq)]
+enum Plan {
+    /// Tell all schedulers. An interrupted bootstrap may have told some already.
+    Found(Founding),
+    /// Nothing: all schedulers belong to the cluster with this id.
+    Exists(String),
+}
+
+/// Why no cluster is founded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Refused {
+    #[error("scheduler {id} at {address} can't be reached: start all schedulers, then repeat this")]
+    Unreachable { id: u64, address: String },
+    #[error(
+        "schedulers {0} and {1} have different [peers] or cluster_cidr: give them the same, and restart them"
+    )]
+    ConfigsDiffer(u64, u64),
+    #[error(
+        "scheduler {id} belongs to cluster {cluster}, and scheduler {other} doesn't. A bootstrap can't repair that; see \
+         docs/recovery.md"
+    )]
+    HasCluster { id: u64, cluster: String, other: u64 },
+    #[error(
+        "{node} calls these schedulers, but {reason}. Check that the schedulers' disks are mounted, and see \
+         docs/recovery.md; --force founds a new cluster, which that node won't join"
+    )]
+    NodesOfAnother { node: String, reason: String },
+}
+
+/// Founds a cluster of all schedulers in this one's configuration. Idempotent.
+///
+/// # Errors
+/// A scheduler can't be reached, or there are signs of an earlier cluster.
+pub async fn run(cluster: &Cluster, request: &BootstrapRequest) -> Result<BootstrapResponse, Status> {
+    let founding = match plan(&cluster.statuses().await, request)? {
+        Plan::Found(founding) => founding,
+        Plan::Exists(cluster_id) => return Ok(BootstrapResponse { cluster_id, created: false }),
+    };
+    let found = cluster.voters().values().map(async |voter| match &voter.channel {
+        None => found_here(cluster, founding.clone()).await,
+        Some(channel) => RaftClient::new(channel.clone())
+            .found(FoundRequest { nonces: founding.0.clone() })
+            .await
+            .map(drop),
+    });
+    try_join_all(found).await?;
+    Ok(BootstrapResponse { cluster_id: founding.cluster().to_string(), created: true })
+}
+
+/// Makes this scheduler a founding member.
+///
+/// # Errors
+/// It has another cluster, or the founding doesn't name this process.
+pub async fn found_here(cluster: &Cluster, founding: Founding) -> Result<(), Status> {
+    let (id, cluster_id) = (cluster.id(), founding.cluster());
+    let found = cluster.handle().found(founding).await;
+    let found = found.ok_or_else(|| Status::unavailable(format!("scheduler {id} is stopping")))?;
+    found.map_err(|error| Status::failed_precondition(format!("scheduler {id}: {error}")))?;
+    tracing::info!(cluster = %cluster_id, "bootstrapped the cluster");
+    Ok(())
+}
+
+/// `schedulers` is never empty.
+fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<Plan, Refused> {
+    if let Some(away) = schedulers.iter().find(|one| !one.reachable) {
+        return Err(Refused::Unreachable { id: away.id, address: away.address.clone() });
+    }
+    let first = &schedulers[0];
+    let differs =
+        |one: &&SchedulerStatus| (&one.voters, &one.cluster_cidr) != (&first.voters, &first.cluster_cidr);
+    if let Some(other) = schedulers.iter().find(differs) {
+        return Err(Refused::ConfigsDiffer(first.id, other.id));
+    }
+    let founding = Founding(schedulers.iter().map(|one| (one.id, one.bootstrap_nonce)).collect());
+    if let Some(member) = schedulers.iter().find(|one| !one.cluster_id.is_empty()) {
+        let cluster = member.cluster_id.clone();
+        return match schedulers.iter().find(|one| one.cluster_id != cluster) {
+            None => Ok(Plan::Exists(cluster)),
+            Some(_) if cluster == founding.cluster().to_string() => Ok(Plan::Found(founding)),
+            Some(other) => Err(Refused::HasCluster { id: member.id, cluster, other: other.id }),
+        };
+    }
+    match schedulers.iter().flat_map(|one| &one.refused_nodes).min().filter(|_| !request.force) {
+        Some((node, reason)) => Err(Refused::NodesOfAnother { node: node.clone(), reason: reason.clone() }),
+        None => Ok(Plan::Found(founding)),
+    }
+}
+
+impl From<Refused> for Status {
+    fn from(refused: Refused) -> Status {
+        let (code, reason) = match refused {
+            Refused::Unreachable { .. } => (Code::Unavailable, "SchedulerUnreachable"),
+            Refused::ConfigsDiffer(..) => (Code::FailedPrecondition, "ConfigsDiffer"),
+            Refused::HasCluster { .. } => (Code::FailedPrecondition, "ClusterExists"),
+            Refused::NodesOfAnother { .. } => (Code::FailedPrecondition, "NodesOfAnotherCluster"),
+        };
+        with_reason(code, reason, refused.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(force: bool, edit: impl FnOnce(&mut [SchedulerStatus; 2])) -> Result<Plan, Refused> {
+        let empty =
+            |id| SchedulerStatus { id, reachable: true, bootstrap_nonce: 10 * id, ..Default::default() };
+        let mut schedulers = [empty(1), empty(2)];
+        edit(&mut schedulers);
+        plan(&schedulers, &BootstrapRequest { force })
+    }
+
+    fn founding() -> Founding {
+        Founding([(1, 10), (2, 20)].into())
+    }
+
+    #[test]
+    fn bootstrap_can_be_repeated_and_resumed() {
+        let id = founding().cluster().to_string();
+        assert_eq!(check(false, |_| {}), Ok(Plan::Found(founding())));
+        assert_eq!(check(false, |all| all[1].cluster_id = id.clone()), Ok(Plan::Found(founding())));
+        let restarted = check(false, |all| all.iter_mut().for_each(|one| one.cluster_id = "c".into()));
+        assert_eq!(restarted, Ok(Plan::Exists("c".into())));
+    }
+
+    #[test]
+    fn a_wiped_scheduler_is_not_founded_again() {
+        let wiped = check(true, |all| {
+            all[0].cluster_id = founding().cluster().to_string();
+            all[1].bootstrap_nonce = 21;
+        });
+        assert!(matches!(wiped, Err(Refused::HasCluster { id: 1, other: 2, .. })), "{wiped:?}");
+    }
+
+    #[test]
+    fn all_schedulers_must_answer_and_agree() {
+        assert!(matches!(
+            check(true, |all| all[1].reachable = false),
+            Err(Refused::Unreachable { id: 2, .. })
+        ));
+        assert_eq!(check(true, |all| all[1].voters = vec![2]), Err(Refused::ConfigsDiffer(1, 2)));
+        assert_eq!(check(true, |all| all[1].cluster_cidr = "x".into()), Err(Refused::ConfigsDiffer(1, 2)));
+    }
+
+    #[test]
+    fn nodes_of_an_earlier_cluster_need_force() {
+        let calls =
+            |all: &mut [SchedulerStatus; 2]| all[1].refused_nodes = [("n".into(), "why".into())].into();
+        assert!(matches!(check(false, calls), Err(Refused::NodesOfAnother { .. })));
+        assert_eq!(check(true, calls), Ok(Plan::Found(founding())));
+    }
+}

@@ -1,0 +1,64 @@
+//! Whether an agent may be told anything from this scheduler's log. See [`scheduler_core::admission`].
+
+use super::Sessions;
+use crate::api::error::of_refusal;
+use crate::cluster::ReadError;
+use dray_model::{LogMismatch, LogPosition, NodeName};
+use dray_proto::status::with_reason;
+use scheduler_core::{Command, Op, Refusal};
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+/// How long an agent waits for the other nodes' answers to a roll call before it has to call again. Longer than the pause
+/// between an agent's calls, and shorter than its timeout.
+const ROLL_CALL_WAIT: Duration = Duration::from_millis(1_500);
+
+impl Sessions {
+    /// Returns when this scheduler leads, serves agents, and has everything in its log that the node has `seen`.
+    pub(super) async fn admit(&self, node: &NodeName, seen: Option<LogPosition>) -> Result<(), Status> {
+        let handle = self.cluster.handle();
+        let check = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
+        match check() {
+            // A follower's log may be behind for good reasons.
+            Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.note_refusal(node, None),
+            Err(mismatch) => return Err(self.refuse(node, mismatch)),
+        }
+        handle.cluster_id().ok_or(ReadError::Uninitialized)?;
+        self.check_leads().await?;
+        let term = handle.standing().term;
+        if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
+            // In a task of its own: a node that cancels its call must not get a hold without being noted.
+            let holding = tokio::spawn(self.clone().hold_for(node.clone(), seen, term));
+            holding.await.map_err(|error| Status::internal(error.to_string()))??;
+            return Err(self.refuse(node, mismatch));
+        }
+        self.contacts.admission().note_answer(term, node);
+        if handle.view(|state| state.identity().hold().is_some()) {
+            return Err(of_refusal(Refusal::ClusterOnHold));
+        }
+        let serving = timeout(ROLL_CALL_WAIT, self.contacts.until_serving()).await;
+        serving.map_err(|_| {
+            Status::unavailable("the leader waits for the other nodes to show their log positions")
+        })
+    }
+
+    /// Puts the cluster on hold because a node is ahead of the log.
+    async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
+        // A deposed leader is behind, too, and must not take that for lost entries.
+        self.cluster.read_index_here().await?;
+        if self.contacts.admission().has_answered(term, &node) {
+            return Ok(());
+        }
+        let op = Op::HoldCluster { node: node.clone(), seen };
+        self.cluster.propose_here(Command::new(0, op)).await?.result.map_err(of_refusal)?;
+        self.contacts.admission().note_answer(term, &node);
+        tracing::error!(%node, "the cluster is on hold: {}; see docs/recovery.md", LogMismatch::Behind { seen });
+        Ok(())
+    }
+
+    fn refuse(&self, node: &NodeName, mismatch: LogMismatch) -> Status {
+        self.cluster.note_refusal(node, Some(mismatch.to_string()));
+        with_reason(Code::FailedPrecondition, "LogMismatch", mismatch.to_string())
+    }
+}

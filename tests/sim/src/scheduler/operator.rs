@@ -1,0 +1,38 @@
+//! What an operator does to a scheduler's machine.
+
+use super::{Disk, Scheduler};
+use crate::check::Broken;
+use crate::fabric::Fabric;
+use scheduler_core::replica::Founding;
+
+impl Scheduler {
+    /// The nonce of the running process, if its data directory is empty.
+    pub fn bootstrap_nonce(&self) -> Option<u64> {
+        let replica = self.replica.as_ref()?;
+        replica.state().identity().cluster().is_none().then(|| replica.config().nonce)
+    }
+
+    /// Makes this scheduler a founding member.
+    ///
+    /// # Errors
+    /// It refuses.
+    pub fn found(&mut self, founding: &Founding, fabric: &mut Fabric) -> Result<(), Broken> {
+        if let Some(Err(error)) = self.replica.as_mut().map(|replica| replica.found(founding)) {
+            return Err(Broken::Stopped { id: self.id, why: error.to_string() });
+        }
+        self.pump(fabric)
+    }
+
+    /// A copy of the data directory, with the write that is under way.
+    pub fn copy_disk(&self) -> Disk {
+        let mut copy = self.disk.clone();
+        self.writing.iter().for_each(|effects| copy.persist(&effects.persist));
+        copy
+    }
+
+    /// Stops the process, replaces its data directory, and starts it after a while.
+    pub fn replace_disk(&mut self, disk: Disk, away_ms: u64, fabric: &mut Fabric) {
+        self.crash(Some(away_ms), fabric);
+        self.disk = disk;
+    }
+}
