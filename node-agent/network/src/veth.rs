@@ -177,6 +177,8 @@ fn settle_inside() {
     set("net/ipv6/conf/default/disable_ipv6", "1");
     // Every user may listen on every port: nobody else is there whom this could harm.
     set("net/ipv4/ip_unprivileged_port_start", "0");
+    // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to TCP if it is off.
+    set("net/mptcp/enabled", "0");
 }
 
 #[cfg(test)]

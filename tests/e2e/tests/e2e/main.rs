@@ -29,6 +29,7 @@ mod precopy;
 mod recovery;
 mod registries;
 mod secrets;
+mod service_names;
 mod several;
 mod soak;
 mod unwinding;
