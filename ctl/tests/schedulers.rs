@@ -4,6 +4,7 @@
 
 mod bundle;
 mod fake;
+mod waiting;
 
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;

@@ -19,6 +19,9 @@ use steady::Steady;
 const RESTARTS_MAX: u32 = 4;
 /// How often to look at the clock.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
+/// How long changes are collected before they are judged together.
+const BATCH_MIN: Duration = Duration::from_millis(10);
+const BATCH_PER_TASK: Duration = Duration::from_micros(50);
 
 /// What a workload must have before the waiting ends.
 #[derive(Debug, Clone)]
@@ -41,6 +44,30 @@ struct Seen {
 }
 
 impl Seen {
+    /// Waits for a change, for at most [`LOOK_PAUSE`], and takes in those that follow it closely. Judging the result costs time for
+    /// each task, so a batch lasts the longer the more tasks there are.
+    async fn take_in_batch(
+        &mut self,
+        tasks: &mut Watch<'_>,
+        workloads: &mut Watch<'_>,
+    ) -> anyhow::Result<()> {
+        let count = u32::try_from(self.tasks.len()).unwrap_or(u32::MAX);
+        let batch = (BATCH_MIN + BATCH_PER_TASK * count).min(LOOK_PAUSE);
+        let mut end = Instant::now() + LOOK_PAUSE;
+        while Instant::now() < end {
+            tokio::select! {
+                // Nothing is lost when one is faster: what the others have received so far is still there.
+                change = tasks.next() => self.take_in_task(change?),
+                change = workloads.next() => self.take_in_workload(change?),
+                () = tokio::time::sleep_until(end.into()) => {}
+            }
+            end = end.min(Instant::now() + batch);
+        }
+        // While changes are buffered nothing above waits, and the timer of `--timeout` would not be checked.
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+
     fn take_in_task(&mut self, change: Change) {
         match change {
             Change::Now(Object::Task(task)) => drop(self.tasks.insert(task.id.clone(), task)),
@@ -302,12 +329,7 @@ async fn watch(
     let began = Instant::now();
     let mut steady: Vec<Steady> = wanted.iter().map(|_| Steady::default()).collect();
     loop {
-        tokio::select! {
-            // Nothing is lost when one is faster: what the other has received so far is still there.
-            change = tasks.next() => seen.take_in_task(change?),
-            change = workloads.next() => seen.take_in_workload(change?),
-            () = tokio::time::sleep(LOOK_PAUSE) => {}
-        }
+        seen.take_in_batch(&mut tasks, &mut workloads).await?;
         if seen.synced != (true, true) {
             continue;
         }
