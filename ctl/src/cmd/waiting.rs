@@ -17,6 +17,8 @@ use steady::Steady;
 
 /// How often a new task may be started again before it counts as broken: it may need another one that begins with it.
 const RESTARTS_MAX: u32 = 4;
+/// How long a node may try in vain to start a task of a new workload. It may lack something only for a moment.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to look at the clock.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// How long changes are collected before they are judged together.
@@ -41,6 +43,8 @@ struct Seen {
     workloads: BTreeMap<String, Workload>,
     /// Whether everything was reported that exists: of the tasks, and of the workloads.
     synced: (bool, bool),
+    /// The tasks that have failed to start and haven't run since, and when that was first seen.
+    failing: BTreeMap<String, Instant>,
 }
 
 impl Seen {
@@ -70,7 +74,16 @@ impl Seen {
 
     fn take_in_task(&mut self, change: Change) {
         match change {
-            Change::Now(Object::Task(task)) => drop(self.tasks.insert(task.id.clone(), task)),
+            Change::Now(Object::Task(task)) => {
+                let is_same_attempt = self.tasks.get(&task.id).is_some_and(|old| old.epoch == task.epoch);
+                if !is_same_attempt || !matches!(task.phase(), TaskPhase::Failed | TaskPhase::Preparing) {
+                    self.failing.remove(&task.id);
+                }
+                if task.phase() == TaskPhase::Failed {
+                    self.failing.entry(task.id.clone()).or_insert_with(Instant::now);
+                }
+                self.tasks.insert(task.id.clone(), task);
+            }
             Change::Removed(object) => drop(self.tasks.remove(&object.name())),
             Change::Synced => self.synced.0 = true,
             Change::Restarted => (self.tasks, self.synced.0) = (BTreeMap::new(), false),
@@ -241,6 +254,15 @@ impl Wanted {
             return Some(format!(
                 "task/{id} ends whenever it is started: {message}; see `clusterctl logs {id}`"
             ));
+        }
+        let cannot_start = |task: &&Task| {
+            task.workload == self.workload
+                && task.revision >= self.revision
+                && task.phase() == TaskPhase::Failed
+                && seen.failing.get(&task.id).is_some_and(|since| since.elapsed() >= START_TIMEOUT)
+        };
+        if let Some(Task { id, message, .. }) = seen.tasks.values().find(cannot_start) {
+            return Some(format!("task/{id} can't be started: {message}"));
         }
         let policy = workload.spec.as_ref().and_then(|spec| spec.update).unwrap_or_default();
         let deadline = match policy.deadline_ms {
@@ -525,6 +547,23 @@ mod tests {
         assert_eq!(why(&seen(TaskPhase::Running, 0), 600), None);
         let mended = Wanted { revision: 2, ..wanted.clone() };
         assert_eq!(mended.is_broken(&seen(TaskPhase::Backoff, 4), Duration::ZERO), None);
+    }
+
+    #[test]
+    fn a_task_that_keeps_failing_to_start_ends_the_waiting() {
+        let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 1, stays: true };
+        let mut seen = Seen { workloads: [("redis".into(), workload(1, ""))].into(), ..Seen::default() };
+        let after = |seen: &mut Seen, phases: &[TaskPhase]| {
+            for phase in phases {
+                seen.take_in_task(Change::Now(Object::Task(task("redis-0", 1, *phase).1)));
+            }
+            wanted.is_broken(seen, Duration::ZERO)
+        };
+        assert_eq!(after(&mut seen, &[TaskPhase::Failed]), None);
+        seen.failing.values_mut().for_each(|since| *since -= START_TIMEOUT);
+        let why = after(&mut seen, &[TaskPhase::Preparing, TaskPhase::Failed]).unwrap();
+        assert!(why.starts_with("task/redis-0 can't be started: "), "{why}");
+        assert_eq!(after(&mut seen, &[TaskPhase::Running, TaskPhase::Failed]), None);
     }
 
     #[test]
