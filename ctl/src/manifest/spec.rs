@@ -89,6 +89,8 @@ struct WorkloadSpec {
     egress: spec::Egress,
     #[serde(default, with = "Affinity")]
     affinity: spec::Affinity,
+    #[serde(default, skip_serializing_if = "is_default")]
+    unready_fallback: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     hosts: BTreeMap<String, String>,
 }
@@ -593,6 +595,7 @@ mod tests {
             allow_from: Some(["web".parse().unwrap(), "node".parse().unwrap()].into()),
             egress: spec::Egress::None,
             affinity: spec::Affinity::Client,
+            unready_fallback: true,
             hosts: [("db".into(), "shop-db".into())].into(),
             update: update::UpdatePolicy {
                 order: update::Order::StartFirst,

@@ -57,15 +57,12 @@ pub(super) fn answer(catalog: &Catalog, ranges: &Ranges, name: &str, kind: Recor
 
 /// Answers a question for a name in the `hosts` of the task that asks. `meaning` is what they say about the name.
 ///
-/// Programs from Compose files listen at their own name, and call each other in order to become ready. A service's address
-/// allows neither, so these two cases get the addresses of tasks.
+/// Applications from Compose files listen at their own name, so that means the asking task. No answer depends on who is ready:
+/// applications keep an address for as long as they run.
 pub(super) fn answer_host(catalog: &Catalog, asker: Ipv4Addr, meaning: &str, kind: RecordType) -> Answer {
     let addresses = match (meaning.parse(), service(catalog, meaning)) {
         (Ok(address), _) => Some(vec![address]),
         (_, Some(own)) if own.tasks.values().any(|task| task.ip == asker) => Some(vec![asker]),
-        (_, Some(other)) if other.ready().next().is_none() && other.tasks.values().any(|task| !task.gone) => {
-            Some(other.tasks.values().filter(|task| !task.gone).map(|task| task.ip).collect())
-        }
         _ => find(catalog, meaning),
     };
     addresses.map_or(Answer::Unknown, |addresses| records(addresses, kind))
@@ -171,7 +168,7 @@ mod tests {
         for (asker, meaning, wanted) in [
             (9, "shop", "10.89.0.2"),
             (6, "shop", "10.88.0.6"),
-            (9, "starting", "10.88.0.6"),
+            (9, "starting", "10.89.0.2"),
             (9, "shop-2", "10.88.0.7"),
             (9, "192.0.2.1", "192.0.2.1"),
         ] {

@@ -46,7 +46,7 @@ pub struct Service {
 pub struct Member {
     /// Its address.
     pub ip: Ipv4Addr,
-    /// Whether it can serve, and isn't about to end.
+    /// Whether it gets new connections: it is ready, or stands in for lack of a ready task, and isn't about to end.
     pub ready: bool,
     /// Whether its container is gone, and no other one runs yet. Who was connected to it waits for nobody.
     pub gone: bool,

@@ -59,6 +59,9 @@ pub struct WorkloadSpec {
     /// How a client's connections are shared out among its tasks.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub affinity: Affinity,
+    /// Whether connections go to its running tasks while none is ready. Otherwise they are refused.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub unready_fallback: bool,
     /// Names that only its own tasks know. Each means a workload, a task or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<String, String>,

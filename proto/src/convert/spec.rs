@@ -100,6 +100,7 @@ impl From<WorkloadSpec> for wire::WorkloadSpec {
             cron: spec.cron.map(Into::into),
             network: Some(network.into()),
             client_affinity: spec.affinity == spec::Affinity::Client,
+            unready_fallback: spec.unready_fallback,
         }
     }
 }
@@ -156,6 +157,7 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
             egress: network.egress,
             hosts: network.hosts,
             affinity: affinity(spec.client_affinity),
+            unready_fallback: spec.unready_fallback,
         })
     }
 }
@@ -415,7 +417,8 @@ mod tests {
         serde_json::from_value(serde_json::json!({
             "kind": "service", "replicas": 0, "onNodeLoss": "wait",
             "mayBeMissing": 1,
-            "allowFrom": ["web", "node"], "egress": "none", "affinity": "client", "hosts": {"db": "shop-db"},
+            "allowFrom": ["web", "node"], "egress": "none", "affinity": "client", "unreadyFallback": true,
+            "hosts": {"db": "shop-db"},
             "update": {"atOnce": 2, "minReady": "0s", "deadline": "5s", "onFailure": "pause"},
             "migration": {"mode": "precopy", "timeout": "5s", "downtimeBudget": "250ms", "onTimeout": "force",
                 "bandwidth": "50Mi"},

@@ -110,8 +110,11 @@ impl Catalog {
 /// A workload as others see it.
 fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let workload = state.workload(name)?;
+    let is_ready = |task: &Task| task.observed.is_ready() && task.desired == Desired::Run;
+    let falls_back = workload.spec.unready_fallback && !state.tasks_of(name).any(is_ready);
     let member = |task: &Task| {
-        let ready = task.observed.is_ready() && task.desired == Desired::Run;
+        let runs = task.observed.phase == TaskPhase::Running && task.desired == Desired::Run && !task.paused;
+        let ready = if falls_back { runs } else { is_ready(task) };
         (task.id.slot, Member { ip: task.ip, ready, gone: is_gone(&task.observed) })
     };
     Some(Service {

@@ -32,6 +32,8 @@ pub(super) fn connect(
     if !is_open {
         spec.set("allowFrom", spec.with_texts(peers));
     }
+    // Under Docker a service is reached before it is healthy, and some need each other in order to become healthy.
+    spec.set("unreadyFallback", spec.with_plain(true));
     if is_sealed {
         spec.set("egress", spec.with_text("none"));
     }

@@ -8,8 +8,12 @@ use dray_model::spec::{NetworkPolicy, Protocol, WorkloadSpec};
 use dray_model::validate::Violation;
 
 /// An address for a new workload, if it is one that others talk to.
-pub(super) fn service_address(state: &mut State, spec: &WorkloadSpec) -> Option<std::net::Ipv4Addr> {
-    if spec.kind.ends() { None } else { state.allocate_service_address() }
+pub(super) fn service_address(
+    state: &mut State,
+    name: &WorkloadName,
+    spec: &WorkloadSpec,
+) -> Option<std::net::Ipv4Addr> {
+    if spec.kind.ends() { None } else { state.allocate_service_address(name) }
 }
 
 /// Refuses a new workload that `allowFrom` couldn't name.

@@ -70,7 +70,7 @@ fn welcome_back(state: &mut State, old: Node, about: &About) {
 fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal> {
     let (cidr, now_ms) = (state.cidr(), state.clock_ms());
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
-    let overlay_ip = state.addresses_mut().rejoin(name).ok_or_else(no_address)?;
+    let overlay_ip = state.addresses_mut().rejoin(name.as_str()).ok_or_else(no_address)?;
     state.put_node(Node {
         name: name.clone(),
         about: about.clone(),

@@ -154,7 +154,7 @@ pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, s
         seats: BTreeMap::new(),
         runs: BTreeMap::new(),
         scheduled_ms: if spec.cron.is_some() { state.clock_ms() } else { 0 },
-        service_ip: network::service_address(state, spec),
+        service_ip: network::service_address(state, name, spec),
     };
     match spec.kind {
         WorkloadKind::Service | WorkloadKind::Cron => state.put_workload(workload),

@@ -1,7 +1,6 @@
 //! Who has which address of the cluster's range.
 
 use dray_model::address::ClusterCidr;
-use dray_model::ids::NodeName;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -18,10 +17,10 @@ pub struct Addresses {
     /// Where the search for the next free host index begins.
     next: u32,
     taken: BTreeSet<u32>,
-    /// Of nodes that were deleted: a machine that comes back after all has its own address again, if nobody else had to
-    /// have it.
+    /// The addresses of deleted nodes or workloads, by name. One that comes back gets its address again, unless the range has
+    /// run out meanwhile.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    left: BTreeMap<NodeName, Ipv4Addr>,
+    left: BTreeMap<String, Ipv4Addr>,
 }
 
 impl Addresses {
@@ -49,14 +48,14 @@ impl Addresses {
         self.cidr.host(index)
     }
 
-    /// A node's address: the one it has had, if any.
-    pub(crate) fn rejoin(&mut self, node: &NodeName) -> Option<Ipv4Addr> {
-        self.left.remove(node).or_else(|| self.allocate())
+    /// The address for a node or a workload: the one that its name has had, if any.
+    pub(crate) fn rejoin(&mut self, name: &str) -> Option<Ipv4Addr> {
+        self.left.remove(name).or_else(|| self.allocate())
     }
 
-    /// Notes that a node with an address was deleted.
-    pub(super) fn leave(&mut self, node: &NodeName, ip: Ipv4Addr) {
-        self.left.insert(node.clone(), ip);
+    /// Notes that a node or a workload with an address was deleted.
+    pub(super) fn leave(&mut self, name: &str, ip: Ipv4Addr) {
+        self.left.insert(name.to_owned(), ip);
     }
 
     pub(super) fn release(&mut self, ip: Ipv4Addr) {
@@ -85,14 +84,14 @@ mod tests {
     #[test]
     fn a_deleted_node_s_address_waits_for_it_as_long_as_there_are_others() {
         let mut addresses = Addresses::new("10.0.0.0/28".parse().unwrap());
-        let (one, two): (NodeName, NodeName) = ("one".parse().unwrap(), "two".parse().unwrap());
-        let ips = [addresses.rejoin(&one).unwrap(), addresses.rejoin(&two).unwrap()];
-        addresses.leave(&one, ips[0]);
-        addresses.leave(&two, ips[1]);
-        assert_eq!(addresses.rejoin(&two), Some(ips[1]));
+        let (one, two) = ("one", "two");
+        let ips = [addresses.rejoin(one).unwrap(), addresses.rejoin(two).unwrap()];
+        addresses.leave(one, ips[0]);
+        addresses.leave(two, ips[1]);
+        assert_eq!(addresses.rejoin(two), Some(ips[1]));
         let others: Vec<_> = std::iter::from_fn(|| addresses.allocate()).collect();
         assert_eq!((others.len(), others.last()), (12, Some(&ips[0])));
-        assert_eq!(addresses.rejoin(&one), None);
+        assert_eq!(addresses.rejoin(one), None);
     }
 
     #[test]

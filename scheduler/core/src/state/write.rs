@@ -67,9 +67,9 @@ impl State {
         &mut self.tables.addresses
     }
 
-    /// An address for a service, if there is one left.
-    pub(crate) fn allocate_service_address(&mut self) -> Option<Ipv4Addr> {
-        self.tables.service_addresses.allocate()
+    /// The address for a new service, if there is one left. A name gets the address that it has had, because clients keep it.
+    pub(crate) fn allocate_service_address(&mut self, name: &WorkloadName) -> Option<Ipv4Addr> {
+        self.tables.service_addresses.rejoin(name.as_str())
     }
 
     pub(crate) fn grants_mut(&mut self) -> &mut Grants {
@@ -133,7 +133,7 @@ impl State {
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
         let removed = self.tables.workloads.remove(name);
         if let Some(ip) = removed.and_then(|workload| workload.service_ip) {
-            self.tables.service_addresses.release(ip);
+            self.tables.service_addresses.leave(name.as_str(), ip);
         }
         self.tables.templates.remove(name);
         self.progress.recount(&self.tables, name);
@@ -236,7 +236,7 @@ impl State {
     pub(crate) fn remove_node(&mut self, node: &Node) {
         self.tables.nodes.remove(&node.name);
         self.tables.sessions.remove(&node.name);
-        self.tables.addresses.leave(&node.name, node.overlay_ip);
+        self.tables.addresses.leave(node.name.as_str(), node.overlay_ip);
         self.share_anew(&node.name);
         self.concerned.everyone |= self.councils().seats(&node.name);
         self.concern_node(&node.name);

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::manifest::python;
+use dray_e2e::manifest::{COUNT, python, shell};
 use dray_e2e::wait;
 use std::time::Duration;
 
@@ -42,6 +42,44 @@ fn a_server_that_prefers_mptcp_migrates() -> Result<()> {
         let setting = "print(open('/proc/sys/net/mptcp/enabled').read().strip())";
         let enabled = cluster.ctl_output(&["exec", "go-0", "--", "python3", "-c", setting], b"")?;
         ensure!(enabled.stdout != b"1\n", "MPTCP is on after the migration");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_name_means_one_address_whoever_is_ready() -> Result<()> {
+    with("stable-names", TWO, |cluster| {
+        cluster.import("busybox")?;
+        let never_ready = "health: { exec: { command: [/bin/sh, -c, exit 1] } }\n        command:";
+        let api =
+            shell("api", 1, "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www");
+        let api = api.replacen("command:", never_ready, 1);
+        cluster.apply(&format!("{api}  unreadyFallback: true\n"))?;
+        cluster.apply(&format!("{}  hosts: {{ backend: api }}\n", shell("proxy", 1, COUNT)))?;
+        cluster.running("proxy-0")?;
+        let look_up = "nslookup -type=a backend | awk '/^Address/ { last = $2 } END { print last }'";
+        prints(cluster, "wget -qO- http://backend/", "hello")?;
+        let kept = in_proxy(cluster, look_up)?;
+        ensure!(kept != cluster.task("api-0")?.ip.to_string(), "the name means the task's address");
+
+        cluster.ctl(&["delete", "api"])?;
+        cluster.apply(&format!("{api}  unreadyFallback: true\n"))?;
+        prints(cluster, &format!("wget -qO- http://{kept}/"), "hello")?;
+        cluster.apply(&api)?;
+        prints(cluster, &format!("wget -qO- http://{kept}/ || echo refused"), "refused")?;
+        prints(cluster, look_up, &kept)
+    })
+}
+
+fn in_proxy(cluster: &Cluster, script: &str) -> Result<String> {
+    Ok(cluster.ctl(&["exec", "proxy-0", "--", "sh", "-c", script])?.trim().to_owned())
+}
+
+/// Waits until a script in the task `proxy-0` prints the expected text.
+fn prints(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
+    wait::settled(script, SOON, || {
+        let printed = in_proxy(cluster, script)?;
+        ensure!(printed == expected, "it prints {printed:?}");
         Ok(())
     })
 }
