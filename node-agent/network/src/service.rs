@@ -93,11 +93,12 @@ impl Services {
     }
 
     /// Has the sockets of a cgroup (version 2), and of all below it, use this table instead of any earlier one. `range` is that of all
-    /// service addresses.
-    pub fn attach(&self, cgroup: &Path, range: Ipv4Net) -> Result<(), ServiceError> {
+    /// service addresses. DNS queries to 127.0.0.11 go to `resolver`.
+    pub fn attach(&self, cgroup: &Path, range: Ipv4Net, resolver: Ipv4Addr) -> Result<(), ServiceError> {
         let attach = || {
             let cgroup = File::open(cgroup)?;
-            let chooser = Chooser::new(range, [&self.maps.services, &self.maps.places, &self.maps.asked]);
+            let chooser =
+                Chooser::new(range, resolver, [&self.maps.services, &self.maps.places, &self.maps.asked]);
             for hook in HOOKS {
                 let program = bpf::load(&chooser.program(hook), hook.number())?;
                 bpf::attach(program.as_fd(), cgroup.as_fd(), hook.number())?;

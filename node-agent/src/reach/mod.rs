@@ -202,7 +202,8 @@ fn open_services(machine: &Machine, catalog: &Catalog) -> Option<Services> {
         let mut services = Services::new()?;
         // Before anybody uses them, so that nobody finds the table empty.
         services.replace(&rules::services(&catalog.known()))?;
-        services.attach(&cgroup, machine.network()?.spec().services)?;
+        let spec = machine.network()?.spec();
+        services.attach(&cgroup, spec.services, spec.resolver)?;
         anyhow::Ok(services)
     };
     open()

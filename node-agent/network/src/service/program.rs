@@ -1,6 +1,7 @@
 //! The BPF programs that choose a task when a socket is to talk to a service address.
 //!
 //! ```text
+//!   127.0.0.11:53, Docker's resolver?                address = the node's resolver
 //!   address outside of the range, or of no service?  leave it as it is
 //!   count, generation, sticky = services[address];   nobody ready?  leave it: the packet filter refuses it
 //!   place = (sticky ? whose container this is : chance) % count
@@ -9,10 +10,16 @@
 //!
 //! Programs of version 6 handle sockets that use IPv4 by way of IPv6 addresses (`::ffff:10.89.0.5`), as Java's do.
 
+use std::net::Ipv4Addr;
+
 use ipnet::Ipv4Net;
 
 use super::number;
 use crate::sys::bpf::Map;
+
+/// Where Docker's resolver answers. Many configurations name this address.
+const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+const DNS_PORT: u16 = 53;
 
 /// A socket call that a program is run for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +99,7 @@ const ASKED_KEY: i16 = -32;
 /// Makes the programs.
 pub(super) struct Chooser<'a> {
     range: Ipv4Net,
+    resolver: Ipv4Addr,
     maps: [&'a Map; 3],
 }
 
@@ -122,12 +130,14 @@ impl Draft {
         self.add(ADD, 2, 0, 0, place.into());
     }
 
+    /// Makes the jump at this position lead to the next instruction that is added.
+    fn land(&mut self, at: usize) {
+        let distance = i16::try_from(self.code.len() - at - 1).unwrap_or(0);
+        self.code[at] |= u64::from(distance.cast_unsigned()) << 16;
+    }
+
     fn finish(mut self) -> Vec<u64> {
-        let end = self.code.len();
-        for at in std::mem::take(&mut self.to_end) {
-            let distance = i16::try_from(end - at - 1).unwrap_or(0);
-            self.code[at] |= u64::from(distance.cast_unsigned()) << 16;
-        }
+        std::mem::take(&mut self.to_end).into_iter().for_each(|at| self.land(at));
         // Go on with the call.
         self.add(SET, 0, 0, 0, 1);
         self.add(EXIT, 0, 0, 0, 0);
@@ -136,8 +146,8 @@ impl Draft {
 }
 
 impl<'a> Chooser<'a> {
-    pub(super) fn new(range: Ipv4Net, maps: [&'a Map; 3]) -> Chooser<'a> {
-        Chooser { range, maps }
+    pub(super) fn new(range: Ipv4Net, resolver: Ipv4Addr, maps: [&'a Map; 3]) -> Chooser<'a> {
+        Chooser { range, resolver, maps }
     }
 
     /// Register 6 points at the call's address throughout, register 7 has the address.
@@ -153,15 +163,33 @@ impl<'a> Chooser<'a> {
         }
         draft.add(LOAD, 7, 6, address, 0);
         match hook {
-            Hook::Connect4 | Hook::Connect6 | Hook::Send4 => self.choose(&mut draft, hook, address),
+            Hook::Connect4 | Hook::Connect6 | Hook::Send4 => {
+                self.redirect_dns(&mut draft, address);
+                self.choose(&mut draft, hook, address);
+            }
             Hook::Receive4 | Hook::Receive6 => self.put_back(&mut draft, address),
         }
         draft.finish()
     }
 
+    /// Replaces the address of Docker's resolver by that of the node's. Some DNS clients check the sender of an answer even on a
+    /// connected socket, so the address is put back for those, too.
+    fn redirect_dns(&self, draft: &mut Draft, address: i16) {
+        let other_address = draft.code.len();
+        draft.add(UNLESS_EQUAL_32, 7, 0, 0, number(DOCKER_RESOLVER).cast_signed());
+        draft.add(LOAD, 1, 6, PORT, 0);
+        draft.end_if(UNLESS_EQUAL_32, 1, DNS_PORT.to_be().into());
+        draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
+        draft.add(SET, 8, 0, 0, number(self.resolver).cast_signed());
+        draft.add(STORE, 6, 8, address, 0);
+        self.remember_asked(draft);
+        draft.end_if(GO, 0, 0);
+        draft.land(other_address);
+    }
+
     /// Replaces a service's address by that of one of its tasks.
     fn choose(&self, draft: &mut Draft, hook: Hook, address: i16) {
-        let [services, places, asked] = self.maps;
+        let [services, places, _] = self.maps;
         draft.add(MOVE, 1, 7, 0, 0);
         draft.add(AND_32, 1, 0, 0, number(self.range.netmask()).cast_signed());
         draft.end_if(UNLESS_EQUAL_32, 1, number(self.range.network()).cast_signed());
@@ -199,13 +227,18 @@ impl<'a> Chooser<'a> {
         draft.add(LOAD, 8, 0, 0, 0);
         draft.add(STORE, 6, 8, address, 0);
         if hook == Hook::Send4 {
-            self.asked_key(draft);
-            draft.key(asked, ASKED_KEY);
-            draft.add(MOVE, 3, STACK, 0, 0);
-            draft.add(ADD, 3, 0, 0, SERVICE_KEY.into());
-            draft.add(SET, 4, 0, 0, 0);
-            draft.add(CALL, 0, 0, 0, MAP_UPDATE);
+            self.remember_asked(draft);
         }
+    }
+
+    /// Notes that the socket means the address at [`SERVICE_KEY`] when it talks to the one in register 8.
+    fn remember_asked(&self, draft: &mut Draft) {
+        self.asked_key(draft);
+        draft.key(self.maps[2], ASKED_KEY);
+        draft.add(MOVE, 3, STACK, 0, 0);
+        draft.add(ADD, 3, 0, 0, SERVICE_KEY.into());
+        draft.add(SET, 4, 0, 0, 0);
+        draft.add(CALL, 0, 0, 0, MAP_UPDATE);
     }
 
     /// Says that an answer comes from the service that was asked.

@@ -46,6 +46,8 @@ impl Drop for Group {
     }
 }
 
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 88, 0, 53);
+
 fn range() -> Ipv4Net {
     "10.89.0.0/16".parse().unwrap()
 }
@@ -62,7 +64,7 @@ fn connections_to_a_service_go_to_its_tasks() {
     let listeners = [listeners[0].try_clone().unwrap(), TcpListener::bind((TASKS[1], port)).unwrap()];
     let mut services = Services::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[..2], false))].into()).unwrap();
-    services.attach(&group.0, range()).unwrap();
+    services.attach(&group.0, range(), RESOLVER).unwrap();
     let connect =
         |to: SocketAddr| group.run(move || TcpStream::connect(to).map(|stream| stream.peer_addr().unwrap()));
     let reached = |count: usize, to: SocketAddr| {
@@ -76,7 +78,7 @@ fn connections_to_a_service_go_to_its_tasks() {
     // A task goes, and another agent takes over.
     let mut services = Services::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[1..2], true))].into()).unwrap();
-    services.attach(&group.0, range()).unwrap();
+    services.attach(&group.0, range(), RESOLVER).unwrap();
     assert_eq!(reached(8, (SHOP, port).into()), [0, 8, 0]);
     drop(listeners);
 }
@@ -88,7 +90,7 @@ fn a_client_of_a_sticky_service_gets_the_same_task() {
     let _listeners = TASKS.map(|task| TcpListener::bind((task, port)).unwrap());
     let mut services = Services::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS, true))].into()).unwrap();
-    services.attach(&group.0, range()).unwrap();
+    services.attach(&group.0, range(), RESOLVER).unwrap();
     let peer = || group.run(move || TcpStream::connect((SHOP, port)).unwrap().peer_addr().unwrap());
     let first = peer();
     assert!((0..20).all(|_| peer() == first));
@@ -101,7 +103,7 @@ fn answers_of_a_datagram_service_come_from_the_service() {
     let port = server.local_addr().unwrap().port();
     let mut services = Services::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[..1], false))].into()).unwrap();
-    services.attach(&group.0, range()).unwrap();
+    services.attach(&group.0, range(), RESOLVER).unwrap();
     for own in ["0.0.0.0:0", "[::]:0"] {
         let mapped = own.starts_with('[');
         let client = group.run(|| UdpSocket::bind(own).unwrap());
@@ -115,6 +117,31 @@ fn answers_of_a_datagram_service_come_from_the_service() {
         });
         assert_eq!((&heard, from), (b"there", to));
     }
+}
+
+#[test]
+fn the_address_of_dockers_resolver_leads_to_the_nodes() {
+    let group = Group::new("dns");
+    let (udp, _tcp) = (UdpSocket::bind((RESOLVER, 53)).unwrap(), TcpListener::bind((RESOLVER, 53)).unwrap());
+    udp.set_read_timeout(Some(std::time::Duration::from_secs(20))).unwrap();
+    let services = Services::new().unwrap();
+    services.attach(&group.0, range(), RESOLVER).unwrap();
+    let docker = SocketAddr::from(([127, 0, 0, 11], 53));
+    group.run(|| {
+        assert_eq!(TcpStream::connect(docker).unwrap().peer_addr().unwrap().ip(), RESOLVER);
+        let other_port = UdpSocket::bind("0.0.0.0:0").unwrap();
+        other_port.connect((docker.ip(), 54)).unwrap();
+        assert_eq!(other_port.peer_addr().unwrap().ip(), docker.ip());
+        for is_connected in [false, true] {
+            let client = UdpSocket::bind("0.0.0.0:0").unwrap();
+            match is_connected {
+                true => client.connect(docker).and_then(|()| client.send(b"?")).unwrap(),
+                false => client.send_to(b"?", docker).unwrap(),
+            };
+            udp.send_to(b"!", udp.recv_from(&mut [0]).unwrap().1).unwrap();
+            assert_eq!(client.recv_from(&mut [0]).unwrap().1, docker);
+        }
+    });
 }
 
 #[test]
@@ -137,7 +164,7 @@ fn many_services_take_little_time() {
 fn without_a_table_nobody_answers() {
     let group = Group::new("none");
     let services = Services::new().unwrap();
-    services.attach(&group.0, range()).unwrap();
+    services.attach(&group.0, range(), RESOLVER).unwrap();
     let (mut near, listener) = (None, TcpListener::bind((TASKS[0], 0)).unwrap());
     let to = listener.local_addr().unwrap();
     near.replace(group.run(move || TcpStream::connect(to).unwrap()));

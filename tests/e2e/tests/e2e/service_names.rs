@@ -67,6 +67,7 @@ fn a_name_means_one_address_whoever_is_ready() -> Result<()> {
         prints(cluster, &format!("wget -qO- http://{kept}/"), "hello")?;
         cluster.apply(&api)?;
         prints(cluster, &format!("wget -qO- http://{kept}/ || echo refused"), "refused")?;
+        prints(cluster, &look_up.replace("backend", "backend 127.0.0.11"), &kept)?;
         prints(cluster, look_up, &kept)
     })
 }
