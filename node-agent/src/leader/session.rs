@@ -58,7 +58,7 @@ pub(crate) async fn keep(agent: Agent, news: News) {
 }
 
 async fn attach(agent: &Agent, search: &mut Search, news: News) -> Result<Session> {
-    let hello = (agent.machine.config.name.clone(), agent.machine.describe());
+    let hello = (agent.machine.config.name.clone(), agent.machine.about.clone());
     let volumes = agent.machine.blocking(|machine| Ok(stored_volumes(machine))).await?;
     let volumes = volumes.into_iter().map(|(dir, size_bytes)| (dir.into(), size_bytes)).collect();
     let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };

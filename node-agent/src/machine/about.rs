@@ -9,13 +9,9 @@ use dray_model::CpuFeatures;
 use dray_model::migration::Engine;
 use dray_model::node::{About, Capabilities};
 use dray_model::resources::Amounts;
-use dray_model::spec::Protocol;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-
-/// The first of the ports that Linux chooses for programs that don't name one.
-const EPHEMERAL: u16 = 32768;
 
 /// Describes this machine: its size, its versions, and by which means tasks can move. `criu` is empty if there is no
 /// CRIU that works.
@@ -53,7 +49,6 @@ pub(crate) fn about(config: &Config, bounds: &Bounds, criu: &str, cgroup: &str) 
             engines: engines(criu),
             cpu_features: cpu_features(),
             host_paths: host_paths(config),
-            taken_ports: taken_ports(config),
             packet_filter: has_packet_filter(),
             public_key: String::new(),
             mtu: 0,
@@ -69,33 +64,6 @@ fn has_packet_filter() -> bool {
         );
     }
     checked.is_ok()
-}
-
-/// The ports on which something listens that others can reach, and the agent's own ones.
-pub(super) fn taken_ports(config: &Config) -> BTreeSet<(Protocol, u16)> {
-    let lists =
-        [(Protocol::Tcp, "tcp"), (Protocol::Tcp, "tcp6"), (Protocol::Udp, "udp"), (Protocol::Udp, "udp6")];
-    let taken = lists.into_iter().flat_map(|(protocol, list)| {
-        let list = read(&format!("/proc/self/net/{list}")).unwrap_or_default();
-        listening(&list).into_iter().map(move |port| (protocol, port)).collect::<Vec<_>>()
-    });
-    // Programs that ask somebody by UDP have a port of this kind for a moment.
-    let taken = taken.filter(|(protocol, port)| *protocol == Protocol::Tcp || *port < EPHEMERAL);
-    let own = [(Protocol::Tcp, config.listen.port()), (Protocol::Udp, config.vxlan.port)];
-    taken.chain(own).collect()
-}
-
-/// The ports in a list of sockets (proc_pid_net(5)) that wait for anybody, and not only for this machine itself.
-fn listening(list: &str) -> BTreeSet<u16> {
-    let socket = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let (address, port) = fields.nth(1)?.rsplit_once(':')?;
-        let (remote, _state) = (fields.next()?, fields.next()?);
-        let is_local = address.ends_with("0100007F") || address.ends_with("01000000") && address.len() == 32;
-        let waits = remote.ends_with(":0000");
-        (waits && !is_local).then(|| u16::from_str_radix(port, 16).ok()).flatten()
-    };
-    list.lines().skip(1).filter_map(socket).collect()
 }
 
 /// The directories that containers may use, and whether they are shared.

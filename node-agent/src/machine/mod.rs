@@ -8,10 +8,11 @@ mod config;
 mod criu;
 mod format;
 mod ids;
+mod ports;
 
 pub(crate) use config::{Config, Encryption};
 
-use about::{about, taken_ports};
+use about::about;
 use anyhow::{Context as _, Result, anyhow};
 use bounds::Bounds;
 use container_checkpoint::criu::Criu;
@@ -134,13 +135,6 @@ impl Machine {
             "the cluster gave this node another address: start the agent again"
         );
         Ok(())
-    }
-
-    /// What the scheduler is told of this machine, with the ports that are taken now.
-    pub(crate) fn describe(&self) -> About {
-        let mut about = self.about.clone();
-        about.capabilities.taken_ports = taken_ports(&self.config);
-        about
     }
 
     /// The node's network. An error before the node has joined its cluster.

@@ -32,7 +32,9 @@ use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::containers_server::ContainersServer;
 use dray_proto::v1::node_images_server::NodeImagesServer;
 use dray_proto::v1::peer_server::{Peer, PeerServer};
-use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
+use dray_proto::v1::{
+    CheckContainerRequest, CheckContainerResponse, ListeningPortsRequest, ListeningPortsResponse,
+};
 use dray_proto::v1::{
     CheckpointChunk, ConnectionsRequest, ConnectionsResponse, ContactRequest, ContactResponse,
     CopyVolumeRequest, CopyVolumeResponse, ExecRequest, ExecResponse, ExportVolumeRequest,
@@ -274,6 +276,18 @@ impl Peer for Agent {
         let passing = passing.map_err(|error| failed(&error))?.into_iter();
         let tasks = passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
         Ok(Response::new(ConnectionsResponse { tasks }))
+    }
+
+    async fn listening_ports(
+        &self,
+        request: Request<ListeningPortsRequest>,
+    ) -> Result<Response<ListeningPortsResponse>, Status> {
+        scheduler(&request)?;
+        self.machine
+            .blocking(Machine::listening_ports)
+            .await
+            .map(Response::new)
+            .map_err(|error| failed(&error))
     }
 
     async fn contact(&self, request: Request<ContactRequest>) -> Result<Response<ContactResponse>, Status> {

@@ -4,7 +4,7 @@ use crate::cpu::CpuFeatures;
 use crate::ids::{NodeName, TaskId};
 use crate::migration::Engine;
 use crate::resources::Amounts;
-use crate::spec::{Labels, Protocol};
+use crate::spec::Labels;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -100,9 +100,6 @@ pub struct Capabilities {
     /// Which of its directories containers may use, and whether all nodes that have such a one have the same.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_paths: BTreeMap<String, bool>,
-    /// The ports on which something else than Dray listens there. They can't be published.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub taken_ports: BTreeSet<(Protocol, u16)>,
     /// Whether it can keep tasks from reaching each other.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub packet_filter: bool,

@@ -6,7 +6,6 @@ use dray_model::CpuFeatures;
 use dray_model::ids::NodeName;
 use dray_model::node::{About, Capabilities, Liveness, Node};
 use dray_model::resources::Amounts;
-use dray_model::spec::Protocol;
 use dray_model::task::{Desired, Exit, Motion, Task, TaskPhase};
 use dray_model::{event, image};
 
@@ -140,7 +139,6 @@ impl From<Capabilities> for wire::Capabilities {
             cpu_features: c.cpu_features.flags.into_iter().collect(),
             cpu_xsave_bytes: c.cpu_features.xsave_bytes,
             host_paths: c.host_paths,
-            taken_ports: c.taken_ports.into_iter().map(taken_port).collect(),
             packet_filter: c.packet_filter,
             public_key: c.public_key,
             mtu: c.mtu,
@@ -148,19 +146,10 @@ impl From<Capabilities> for wire::Capabilities {
     }
 }
 
-fn taken_port((protocol, port): (Protocol, u16)) -> wire::Port {
-    wire::Port { port: port.into(), protocol: wire::Protocol::from(protocol).into(), ..Default::default() }
-}
-
 /// An engine that this program doesn't know is none that it could choose.
 impl From<wire::Capabilities> for Capabilities {
     fn from(c: wire::Capabilities) -> Self {
         Capabilities {
-            taken_ports: c
-                .taken_ports
-                .iter()
-                .filter_map(|taken| Some((taken.protocol().try_into().ok()?, taken.port.try_into().ok()?)))
-                .collect(),
             engines: c.engines().filter_map(|engine| engine.try_into().ok()).collect(),
             kernel: c.kernel,
             criu: c.criu,

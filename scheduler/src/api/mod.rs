@@ -15,6 +15,7 @@ mod fetching;
 mod images;
 mod migrations;
 mod nodes;
+mod ports;
 mod preflight;
 mod registries;
 mod secrets;

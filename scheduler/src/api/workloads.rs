@@ -30,7 +30,10 @@ impl Workloads for Api {
         let request = request.into_inner();
         let spec = checked_workload(&request.name, &request.labels, request.spec)?;
         let name: WorkloadName = parsed(&request.name, "metadata.name")?;
-        let of_images = self.check_startable(&name, &spec.template).await?;
+        let (of_images, of_ports) = tokio::try_join!(
+            self.check_startable(&name, &spec.template),
+            self.check_ports(&name, &spec.template)
+        )?;
         let template = spec.template.clone();
         let op = Op::ApplyWorkload {
             name: name.clone(),
@@ -40,7 +43,7 @@ impl Workloads for Api {
         };
         let answer = |state: &State, reply| {
             let mut response = applied(state, &name, reply);
-            response.warnings.extend(of_images);
+            response.warnings.extend(of_images.into_iter().chain(of_ports));
             Response::new(response)
         };
         if !request.validate_only {

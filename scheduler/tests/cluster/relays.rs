@@ -146,6 +146,13 @@ impl Peer for FakePeer {
         not_here()
     }
 
+    async fn listening_ports(
+        &self,
+        _: Request<wire::ListeningPortsRequest>,
+    ) -> Result<Response<wire::ListeningPortsResponse>, Status> {
+        not_here()
+    }
+
     async fn check_container(
         &self,
         _: Request<wire::CheckContainerRequest>,

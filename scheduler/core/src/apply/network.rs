@@ -25,7 +25,7 @@ pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
     Err(Refusal::Invalid { violations: vec![Violation { field: "metadata.name".into(), problem }] })
 }
 
-/// Refuses to publish a port that another workload has published, or on which a node itself listens.
+/// Refuses to publish a port that another workload has published.
 pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
     let mut violations = Vec::new();
     for (field, (protocol, port)) in published(spec) {
@@ -38,12 +38,7 @@ pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpe
                 other.name
             )),
             Some(other) => Some(format!("workload {} has published {port} already", other.name)),
-            None => {
-                let mut nodes = state.nodes().values();
-                let taken =
-                    nodes.find(|node| node.about.capabilities.taken_ports.contains(&(protocol, port)));
-                taken.map(|node| format!("something else listens on port {port} of {}", node.name))
-            }
+            None => None,
         };
         if let Some(problem) = problem {
             let field = format!("{field}.publish");

@@ -10,7 +10,7 @@ use dray_model::ids::NodeName;
 use dray_model::migration::{Engine, Figures, Milestone, Side};
 use dray_model::node::{About, Capabilities};
 use dray_model::resources::Amounts;
-use dray_model::spec::{Labels, MigrationOverrides, Protocol, WorkloadSpec};
+use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::Exit;
 use dray_model::{CpuFeatures, CpuMillis, Desired, MemoryBytes, TaskPhase};
 use scheduler_core::apply::apply_nothing;
@@ -473,7 +473,6 @@ fn about(number: u8, words: &Words<'_>) -> About {
     });
     let cpu_features = CpuFeatures { flags: listed("features").map(Into::into).collect(), xsave_bytes: 0 };
     let engines = engines.collect();
-    let taken_ports = listed("listens").map(|port| (Protocol::Tcp, port.parse().unwrap())).collect();
     About {
         boot_id: String::new(),
         labels: words.labels("labels"),
@@ -485,7 +484,6 @@ fn about(number: u8, words: &Words<'_>) -> About {
             cpus: 4,
             engines,
             cpu_features,
-            taken_ports,
             packet_filter: words.key("filter") != Some("no"),
             ..Capabilities::default()
         },

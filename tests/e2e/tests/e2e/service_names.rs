@@ -3,7 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
 use dray_e2e::manifest::{COUNT, python, shell};
+use dray_e2e::registry::inside;
 use dray_e2e::wait;
+use std::net::TcpListener;
 use std::time::Duration;
 
 const TWO: Size = Size { schedulers: 1, nodes: 2 };
@@ -69,6 +71,35 @@ fn a_name_means_one_address_whoever_is_ready() -> Result<()> {
         prints(cluster, &format!("wget -qO- http://{kept}/ || echo refused"), "refused")?;
         prints(cluster, &look_up.replace("backend", "backend 127.0.0.11"), &kept)?;
         prints(cluster, look_up, &kept)
+    })
+}
+
+#[test]
+fn a_port_conflict_is_judged_by_what_listens_now() -> Result<()> {
+    with("port-conflicts", TWO, |cluster| {
+        cluster.import("busybox")?;
+        let publishing = |port: u16| {
+            let ports = format!("ports: [{{ port: 80, publish: {port} }}]\n        command:");
+            shell("dns", 1, "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www")
+                .replace("command:", &ports)
+        };
+        let listen = || inside(&cluster.netns("node-2")?, || Ok(TcpListener::bind("0.0.0.0:8099")?));
+        let listener = listen()?;
+        let refused = cluster.ctl_refused(&["apply", "-f", "-"], publishing(8099).as_bytes())?;
+        ensure!(refused.contains("something else listens on port 8099 of node-2"), "{refused}");
+        drop(listener);
+        cluster.apply(&publishing(8099))?;
+        let _later_listener = listen()?;
+        cluster.ctl(&["scale", "dns", "--replicas", "2"])?;
+
+        // The resolver listens on port 53 by now, and a new session must not make that a conflict.
+        cluster.restart("scheduler-1")?;
+        cluster.apply(&shell("proxy", 1, COUNT))?;
+        cluster.running("proxy-0")?;
+        cluster.apply(&publishing(53))?;
+        let node = cluster.member("node-2")?.underlay();
+        prints(cluster, &format!("wget -qO- http://{node}:53/"), "hello")?;
+        prints(cluster, "wget -qO- http://dns/", "hello")
     })
 }
 

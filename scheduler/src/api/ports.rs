@@ -1,0 +1,77 @@
+//! Refuses to publish a port on which something listens on a node. The nodes are asked at the time of the request, because
+//! listeners come and go without the log hearing of it.
+
+use super::Api;
+use dray_model::Liveness;
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::spec::{Protocol, Template};
+use dray_model::validate::Violation;
+use dray_proto::convert::Invalid;
+use dray_proto::v1::{ListeningPortsRequest, ListeningPortsResponse};
+use futures::future::join_all;
+use scheduler_core::State;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::Status;
+
+/// How long the nodes have to answer.
+const LISTENING_PORTS_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Api {
+    /// Refuses a template that newly publishes a port which a node uses itself. Returns a warning if some nodes didn't answer.
+    pub(super) async fn check_ports(
+        &self,
+        name: &WorkloadName,
+        template: &Template,
+    ) -> Result<Option<String>, Status> {
+        let new = self.read(|state| newly_published(state, name, template)).await?;
+        if new.is_empty() {
+            return Ok(None);
+        }
+        let nodes = self.cluster.handle().view(ready_nodes);
+        let answers =
+            join_all(nodes.iter().map(|(node, address)| self.listening_ports(node, *address))).await;
+        let answers = || nodes.iter().map(|(node, _)| node).zip(&answers);
+        let conflict = |(field, protocol, port): (String, Protocol, u16)| {
+            let listens = |ports: &ListeningPortsResponse| match protocol {
+                Protocol::Tcp => ports.tcp.contains(&port.into()),
+                Protocol::Udp => ports.udp.contains(&port.into()),
+            };
+            let (node, _) = answers().find(|(_, ports)| ports.as_ref().is_some_and(listens))?;
+            let problem = format!("something else listens on port {port} of {node}; choose another one");
+            Some(Violation { field: format!("{field}.publish"), problem })
+        };
+        let violations: Vec<Violation> = new.into_iter().filter_map(conflict).collect();
+        if !violations.is_empty() {
+            return Err(Invalid { violations }.into());
+        }
+        let mut silent = answers().filter(|(_, ports)| ports.is_none()).map(|(node, _)| node);
+        Ok(silent.next().map(|node| {
+            let count = 1 + silent.count();
+            format!("published ports were not checked for conflicts on nodes that didn't answer: {count}, such as {node}")
+        }))
+    }
+
+    async fn listening_ports(&self, node: &NodeName, address: SocketAddr) -> Option<ListeningPortsResponse> {
+        let mut agent = self.agents.of(node, address).ok()?;
+        let answer = timeout(LISTENING_PORTS_TIMEOUT, agent.listening_ports(ListeningPortsRequest {})).await;
+        Some(answer.ok()?.ok()?.into_inner())
+    }
+}
+
+/// The ports that a template publishes and its workload doesn't yet, each with its path in the manifest.
+fn newly_published(state: &State, name: &WorkloadName, template: &Template) -> Vec<(String, Protocol, u16)> {
+    let old = || state.workload(name).into_iter().flat_map(|workload| workload.spec.template.ports());
+    let new = template
+        .port_fields()
+        .filter(|(_, new)| !old().any(|old| (old.protocol, old.publish) == (new.protocol, new.publish)));
+    new.filter_map(|(field, port)| Some((field, port.protocol, port.publish?))).collect()
+}
+
+/// Hollow nodes have no kernel, and no ports.
+fn ready_nodes(state: &State) -> Vec<(NodeName, SocketAddr)> {
+    let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
+    let real = ready.filter(|node| !node.about.capabilities.kernel.is_empty());
+    real.map(|node| (node.name.clone(), node.about.peer_address)).collect()
+}
