@@ -8,6 +8,9 @@ use tonic::{Code, Status};
 /// The metadata key under which a follower names the leader's address.
 pub const LEADER_KEY: &str = "dray-leader";
 
+/// The reason with which an agent says that it can't connect to a registry.
+pub const REGISTRY_UNREACHABLE: &str = "RegistryUnreachable";
+
 /// A status with a machine-readable reason.
 pub fn with_reason(code: Code, reason: &str, message: impl Into<String>) -> Status {
     let details = ErrorDetails { reason: reason.into(), violations: Vec::new() };

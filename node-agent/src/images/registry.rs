@@ -12,6 +12,11 @@ use std::sync::Arc;
 
 const UPLOADS_AT_ONCE: usize = 4;
 
+/// This node can't connect to a registry. Another node may be able to.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct RegistryUnreachable(String);
+
 /// Checks a registry's settings, and tries its password if it has one.
 pub(crate) async fn check(settings: &wire::Registry) -> Result<wire::LoginResponse> {
     if !settings.keys_pem.is_empty() {
@@ -126,5 +131,9 @@ Some(RegistryError::Unreachable(_)) if host.starts_with("localhost") || host.sta
         }
         Some(_) | None => return error.context(host.to_owned()),
     };
-    anyhow!("{host}: {error:#}; {advice}")
+    let message = format!("{host}: {error:#}; {advice}");
+    match error.downcast_ref() {
+        Some(RegistryError::Unreachable(_)) => RegistryUnreachable(message).into(),
+        Some(_) | None => anyhow!(message),
+    }
 }

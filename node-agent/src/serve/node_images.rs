@@ -135,5 +135,8 @@ where
 }
 
 fn refused(error: impl Into<anyhow::Error>) -> Status {
-    with_reason(Code::FailedPrecondition, "Image", format!("{:#}", error.into()))
+    let error = error.into();
+    let is_unreachable = error.is::<registry::RegistryUnreachable>();
+    let reason = if is_unreachable { dray_proto::status::REGISTRY_UNREACHABLE } else { "Image" };
+    with_reason(Code::FailedPrecondition, reason, format!("{error:#}"))
 }

@@ -4,11 +4,11 @@
 use super::error::{missing, of_refusal, relayed};
 use super::{Api, WriteOptions, stream};
 use crate::clock::now_ms;
-use dray_model::Liveness;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
 use dray_model::image::{PullPolicy, normalised};
 use dray_model::spec::Template;
+use dray_model::{Liveness, Node};
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Refusal, State, apply};
@@ -22,6 +22,9 @@ use wire::node_images_client::NodeImagesClient;
 
 /// How many names one archive may give.
 const IMPORTED_NAMES_MAX: usize = 1000;
+
+/// How many nodes try to reach a registry before it counts as unreachable.
+const NODES_TRIED_MAX: usize = 5;
 
 /// A node, and a client for its images.
 pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
@@ -111,19 +114,40 @@ impl Images for Api {
 
 impl Api {
     /// An image, and a ready node that has it.
-    pub(super) async fn holder(&self, reference: &str) -> Result<(wire::Image, ImageAgent), Status> {
+    async fn holder(&self, reference: &str) -> Result<(wire::Image, ImageAgent), Status> {
+        let (image, mut agents) = self.holders(reference).await?;
+        Ok((image, agents.swap_remove(0)))
+    }
+
+    /// An image, and at least one of the ready nodes that have it.
+    pub(super) async fn holders(&self, reference: &str) -> Result<(wire::Image, Vec<ImageAgent>), Status> {
         let reference = normalised(reference);
         let find = |state: &State| {
             let unknown = || of_refusal(Refusal::UnknownImage { reference: reference.clone() });
             let image = state.image(&reference).ok_or_else(unknown)?;
-            let mut holders = image.holders.iter().filter_map(|name| state.node(name));
-            let away =
-                || with_reason(Code::Unavailable, "NoNode", format!("no node that has {reference} is ready"));
-            let node = holders.find(|node| node.liveness == Liveness::Ready).ok_or_else(away)?;
-            Ok::<_, Status>((image.clone().into(), node.name.clone(), node.about.peer_address))
+            let holders = image.holders.iter().filter_map(|name| state.node(name));
+            let agents = self.image_agents(holders.filter(|node| node.liveness == Liveness::Ready))?;
+            if agents.is_empty() {
+                return Err(with_reason(
+                    Code::Unavailable,
+                    "NoNode",
+                    format!("no node that has {reference} is ready"),
+                ));
+            }
+            Ok((image.clone().into(), agents))
         };
-        let (image, node, address) = self.read(find).await??;
-        Ok((image, (node.clone(), self.agents.images_of(&node, address)?)))
+        self.read(find).await?
+    }
+
+    /// Clients for the first few of these nodes.
+    pub(super) fn image_agents<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a Node>,
+    ) -> Result<Vec<ImageAgent>, Status> {
+        let agent = |node: &Node| {
+            Ok((node.name.clone(), self.agents.images_of(&node.name, node.about.peer_address)?))
+        };
+        nodes.into_iter().take(NODES_TRIED_MAX).map(agent).collect()
     }
 
     /// Announces an image whose name a user has chosen. A node that answers with another name could replace any image.
@@ -205,17 +229,18 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
     warnings
 }
 
-/// The ready node with the most free memory; of equals, the first. A cordoned node may have a full disk, and comes after
-/// the others. Hollow nodes have no kernel, and come last.
+/// The best node to take a new image.
 pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
-    let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-    let roomiest = ready.min_by_key(|node| {
-        (
-            node.about.capabilities.kernel.is_empty(),
-            node.cordoned,
-            Reverse(state.free(node).memory_bytes),
-            &node.name,
-        )
+    receivers(state).first().map(|node| (node.name.clone(), node.about.peer_address))
+}
+
+/// The ready nodes, those with the most free memory first. A cordoned node may have a full disk, and comes after
+/// the others. Hollow nodes have no kernel, and come last.
+pub(super) fn receivers(state: &State) -> Vec<&Node> {
+    let mut ready: Vec<&Node> =
+        state.nodes().values().filter(|node| node.liveness == Liveness::Ready).collect();
+    ready.sort_by_cached_key(|node| {
+        (node.about.capabilities.kernel.is_empty(), node.cordoned, Reverse(state.free(node).memory_bytes))
     });
-    roomiest.map(|node| (node.name.clone(), node.about.peer_address))
+    ready
 }

@@ -1,22 +1,25 @@
-//! The service `Registries`. One node speaks to the registry, and gets the login with that one request. The log hears of a
+//! The service `Registries`. One node speaks to the registry, and gets the login with that one request; if it can't connect,
+//! the next node tries. The log hears of a
 //! pulled image when that node has all of it; the other nodes then fetch it as they fetch an imported one.
 
+mod failover;
 mod settings;
 
 use super::Api;
 use super::error::{of_refusal, parsed};
-use super::images::{ImageAgent, receiver, unable};
-use super::stream::{Boxed, relay};
+use super::images::{ImageAgent, receivers};
+use super::stream::Boxed;
 use dray_model::Liveness;
 use dray_model::ids::NodeName;
 use dray_model::image::{DEFAULT_REGISTRY, Image, normalised, registry_name, repository, split_host};
 use dray_model::secret::{Kind, SecretId};
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
+use failover::Client;
 use futures::{TryStreamExt, stream};
 use scheduler_core::{Refusal, State};
 use std::cmp::Reverse;
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 use tonic::{Code, Request, Response, Status};
 use wire::image_news::News;
 use wire::registries_server::Registries;
@@ -41,10 +44,13 @@ impl Registries for Api {
             if replace { given.clone() } else { settings::filled(&given, &self.stored(&given.host).await?) };
         // Only a new password is tried, so a mirror can be named while the registry is away.
         let tried = wire::Registry { password: given.password, ..self.with_defaults(&new).await? };
-        let (node, mut agent) = self.any_agent("").await?;
-        let answer = agent.check(tried).await.map_err(|status| unable(&status, &node))?;
+        let check = |mut agent: Client| {
+            let tried = tried.clone();
+            async move { agent.check(tried).await }
+        };
+        let answer = failover::first_answer(self.candidates("").await?, check).await?;
         self.store(&new).await?;
-        Ok(Response::new(answer.into_inner()))
+        Ok(answer)
     }
 
     async fn logout(&self, request: Request<wire::LogoutRequest>) -> Answer<wire::LogoutResponse> {
@@ -75,43 +81,50 @@ impl Registries for Api {
         if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
             return Ok(Response::new(Box::pin(stream::iter([Ok(done(image.into()))]))));
         }
-        let (node, mut agent) = self.any_agent(&request.node).await?;
-        let peers = self.read(|state| peers(state, &node, &reference)).await?;
+        let agents = self.candidates(&request.node).await?;
         let repositories = self.sources(&reference).await?;
-        let answer = agent
-            .pull(wire::PullOrder {
-                reference: reference.clone(),
-                platform: request.platform,
-                repositories,
-                peers,
-            })
-            .await;
-        let news = relay(answer.map_err(|status| unable(&status, &node))?.into_inner(), node.to_string());
+        let order = wire::PullOrder {
+            reference: reference.clone(),
+            platform: request.platform,
+            repositories,
+            peers: Vec::new(),
+        };
+        let peers_of_each = |state: &State| -> BTreeMap<_, _> {
+            agents.iter().map(|(node, _)| (node.clone(), peers(state, node, &reference))).collect()
+        };
+        let peers = self.read(peers_of_each).await?;
+        let news = failover::progress(agents, move |node, mut agent| {
+            let order =
+                wire::PullOrder { peers: peers.get(node).cloned().unwrap_or_default(), ..order.clone() };
+            async move { agent.pull(order).await }
+        });
         let api = self.clone();
         Ok(Response::new(Box::pin(
-            news.and_then(move |news| api.clone().announce_if_done(node.clone(), reference.clone(), news)),
+            news.and_then(move |(node, news)| api.clone().announce_if_done(node, reference.clone(), news)),
         )))
     }
 
     async fn push(&self, request: Request<wire::CopyImageRequest>) -> Answer<Self::PushStream> {
         let wire::CopyImageRequest { source, target } = request.into_inner();
-        let (image, (node, mut agent)) = self.holder(&source).await?;
+        let (image, agents) = self.holders(&source).await?;
         let repository = Some(self.repository(repository(&target)).await?);
-        let answer =
-            agent.push(wire::PushOrder { digest: image.digest, reference: target, repository }).await;
-        Ok(Response::new(relay(
-            answer.map_err(|status| unable(&status, &node))?.into_inner(),
-            node.to_string(),
-        )))
+        let order = wire::PushOrder { digest: image.digest, reference: target, repository };
+        let news = failover::progress(agents, move |_, mut agent| {
+            let order = order.clone();
+            async move { agent.push(order).await }
+        });
+        Ok(Response::new(Box::pin(news.map_ok(|(_, news)| news))))
     }
 
     async fn search(&self, request: Request<wire::SearchRequest>) -> Answer<wire::SearchResponse> {
         let wire::SearchRequest { term, tags } = request.into_inner();
         let repository =
             Some(self.repository(if tags { repository(&term) } else { split_host(&term) }).await?);
-        let (node, mut agent) = self.any_agent("").await?;
-        let answer = agent.search(wire::SearchOrder { repository, tags }).await;
-        Ok(Response::new(answer.map_err(|status| unable(&status, &node))?.into_inner()))
+        let search = |mut agent: Client| {
+            let order = wire::SearchOrder { repository: repository.clone(), tags };
+            async move { agent.search(order).await }
+        };
+        failover::first_answer(self.candidates("").await?, search).await
     }
 }
 
@@ -126,10 +139,9 @@ impl Api {
         self.announce_as(&reference, node, image).await.map(done)
     }
 
-    /// The agent of the named node, or of any ready node if the name is empty.
-    async fn any_agent(&self, name: &str) -> Result<ImageAgent, Status> {
-        let (node, address) = self.read(|state| chosen(state, name)).await??;
-        Ok((node.clone(), self.agents.images_of(&node, address)?))
+    /// The agent of the named node, or those of a few ready nodes if the name is empty.
+    async fn candidates(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
+        self.read(|state| self.image_agents(chosen(state, name)?)).await?
     }
 
     /// Where an image may come from: the mirrors, each with its own login, and then the image's registry.
@@ -173,7 +185,7 @@ impl Api {
     }
 }
 
-fn chosen(state: &State, name: &str) -> Result<(NodeName, SocketAddr), Status> {
+fn chosen<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>, Status> {
     if name.is_empty() {
         let reason = if state.nodes().is_empty() { "NoNodeYet" } else { "NoNode" };
         let none = || {
@@ -183,11 +195,11 @@ fn chosen(state: &State, name: &str) -> Result<(NodeName, SocketAddr), Status> {
                 "no node is ready to ask the registry; start an agent",
             )
         };
-        return receiver(state).ok_or_else(none);
+        return Some(receivers(state)).filter(|ready| !ready.is_empty()).ok_or_else(none);
     }
     let node: NodeName = parsed(name, "node")?;
     let found = state.node(&node).ok_or_else(|| of_refusal(Refusal::UnknownNode { node }))?;
-    Ok((found.name.clone(), found.about.peer_address))
+    Ok(vec![found])
 }
 
 /// The addresses of a few nodes that together have the images that `puller` lacks. Other versions of the same image share

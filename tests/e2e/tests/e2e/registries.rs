@@ -67,6 +67,25 @@ fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
     })
 }
 
+#[test]
+fn another_node_takes_over_from_one_that_cannot_reach_the_registry() -> Result<()> {
+    with("registry-failover", Size { schedulers: 1, nodes: 2 }, |cluster| {
+        let dir = tempfile::tempdir()?;
+        let registry = Registry::plain(cluster, dir.path())?;
+        let host = registry.address;
+        registry.put_image("app:1", &[&version("one")?])?;
+        says(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
+        says(cluster, &format!("local exec node-1 ip route add unreachable {}", host.ip()), "", &[])?;
+        refuses(cluster, &format!("image pull {host}/app:1 --node node-1"), "", &["can't be reached"])?;
+        says(cluster, &format!("image pull {host}/app:1"), "", &["node-1: ", "trying node-2", "pulled"])?;
+        says(cluster, &format!("image search {host}/app --tags"), "", &["app:1"])?;
+        wait::settled("node-1 to get the image and fail to push it", SOON, || {
+            says(cluster, &format!("image push {host}/app:1 {host}/app:2"), "", &["trying node-2", "pushed"])
+        })?;
+        says(cluster, &format!("local exec node-1 ip route del unreachable {}", host.ip()), "", &[])
+    })
+}
+
 /// Follows the advice of the errors until the cluster is logged in.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
     refuses(cluster, "apply -f -", manifest, &["stdin:10", "isn't trusted", "--authority"])?;
