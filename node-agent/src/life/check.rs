@@ -10,6 +10,7 @@ use container_image::{Files, ImageConfig};
 use container_runtime::{
     IdMap, ProcessSpec, build_spec, command_candidates, is_reserved, missing_file_capabilities, user_ids,
 };
+use dray_model::signal::signal_number;
 use dray_model::spec::Container;
 use dray_proto::v1::{CheckContainerResponse, FieldViolation};
 use rustix::process::{Resource, getrlimit};
@@ -68,9 +69,12 @@ fn check_files(
     let warning = lacking.map(|id| format!("{}; files of that id will belong to nobody", lacks(id)));
     let unkept = image.volumes.iter().take(VOLUMES_NAMED).filter(|dir| root.real(dir.as_ref()).is_some());
     let unkept = unkept.map(|dir| format!("the image keeps data in {dir:?} (VOLUME), which is lost at each restart: mount a volume or a tmpfs there"));
+    let signal = image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {
+        format!("the image's StopSignal {name:?} is not a signal, so SIGTERM is sent unless `stopSignal` names another")
+    });
     Ok(CheckContainerResponse {
         violations: violations.collect(),
-        warnings: warning.into_iter().chain(unkept).collect(),
+        warnings: warning.into_iter().chain(unkept).chain(signal).collect(),
     })
 }
 
@@ -240,6 +244,18 @@ mod tests {
         let flags = rustix::fs::XattrFlags::empty();
         rustix::fs::setxattr(dir.path().join("bin/ping"), "security.capability", &net_raw, flags).unwrap();
         dir
+    }
+
+    #[test]
+    fn a_stop_signal_that_cannot_be_honoured_is_reported() {
+        let dir = image();
+        let container =
+            serde_json::from_value(json!({"name": "main", "image": "app:1", "command": ["sh"]})).unwrap();
+        for (name, warnings) in [("SIGRTMIN+3", 0), ("SIGFOO", 1)] {
+            let image = ImageConfig { stop_signal: Some(name.into()), ..ImageConfig::default() };
+            let found = check_files(&container, &image, Files::new(&[dir.path().to_owned()])).unwrap();
+            assert_eq!(found.warnings.iter().filter(|warning| warning.contains(name)).count(), warnings);
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use container_runtime::Adopted;
 use dray_model::Desired;
 use dray_model::assignment::ImageAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::validate::signal_number;
+use dray_model::signal::signal_number;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
@@ -72,8 +72,9 @@ pub(super) fn choose_signal(
     chosen: Option<String>,
     image: Option<&ImageAssignment>,
 ) -> i32 {
-    chosen
-        .or_else(|| stop_signal(machine, image))
-        .and_then(|text| signal_number(&text))
-        .unwrap_or(libc::SIGTERM)
+    let Some(name) = chosen.or_else(|| stop_signal(machine, image)) else { return libc::SIGTERM };
+    signal_number(&name).unwrap_or_else(|| {
+        tracing::warn!("the image's StopSignal {name:?} is not a signal; sending SIGTERM");
+        libc::SIGTERM
+    })
 }

@@ -25,6 +25,7 @@ pub mod sandbox;
 pub mod schedule;
 pub mod secret;
 pub mod several;
+pub mod signal;
 pub mod spec;
 pub mod task;
 pub mod update;

@@ -12,6 +12,7 @@ pub use secrets::{SECRET_BYTES_MAX, secret_violations};
 
 use crate::ids::is_label;
 use crate::resources::{Amounts, Quantities};
+use crate::signal::signal_number;
 use crate::spec::{Container, Labels, MigrationPolicy, Template, WorkloadSpec};
 use crate::update::UpdatePolicy;
 use serde::{Deserialize, Serialize};
@@ -174,7 +175,7 @@ fn check_template(found: &mut Findings, template: &Template) {
         found.check(
             signal_number(signal).is_some(),
             "spec.template.stopSignal",
-            format!("{signal:?} is not a signal: write SIGTERM, TERM or a number from 1 to 64"),
+            format!("{signal:?} is not a signal: write SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64"),
         );
     }
     check_labels(found, "spec.template.nodeSelector", &template.node_selector);
@@ -443,21 +444,6 @@ fn is_reference(text: &str) -> bool {
         && !text.contains("..")
 }
 
-/// The number of a signal named `SIGTERM`, `TERM` or `15`.
-pub fn signal_number(text: &str) -> Option<i32> {
-    const NAMES: [&str; 31] = [
-        "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE",
-        "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ",
-        "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
-    ];
-    if let Ok(number) = text.parse::<i32>() {
-        return (1..=64).contains(&number).then_some(number);
-    }
-    let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    NAMES.iter().position(|n| *n == name).and_then(|i| i32::try_from(i + 1).ok())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -605,15 +591,6 @@ mod tests {
         for (field, edit) in table {
             let found = spec(edit).unwrap();
             assert!(found.iter().any(|f| f.starts_with(&format!("{field}:"))), "{field}: {found:?}");
-        }
-    }
-
-    #[test]
-    fn signals() {
-        for (text, number) in
-            [("SIGTERM", Some(15)), ("kill", Some(9)), ("64", Some(64)), ("0", None), ("FOO", None)]
-        {
-            assert_eq!(signal_number(text), number, "{text}");
         }
     }
 }

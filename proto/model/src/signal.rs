@@ -1,0 +1,48 @@
+//! Names of signals, as manifests and images write them.
+
+/// The real-time signals as glibc and Docker number them.
+const RTMIN: i32 = 34;
+const RTMAX: i32 = 64;
+
+const NAMES: [&str; 31] = [
+    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE",
+    "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ",
+    "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
+];
+const ALIASES: [(&str, i32); 5] = [("IOT", 6), ("CLD", 17), ("POLL", 29), ("RTMIN", RTMIN), ("RTMAX", RTMAX)];
+
+/// The number of a signal named `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3`.
+pub fn signal_number(text: &str) -> Option<i32> {
+    if let Ok(number) = text.parse::<i32>() {
+        return (1..=RTMAX).contains(&number).then_some(number);
+    }
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let offset = |prefix| name.strip_prefix(prefix)?.parse::<u8>().ok().map(i32::from);
+    let real_time = offset("RTMIN+").map(|up| RTMIN + up).or_else(|| Some(RTMAX - offset("RTMAX-")?));
+    let named = NAMES.into_iter().zip(1..).chain(ALIASES).find(|(known, _)| *known == name);
+    named.map(|(_, number)| number).or(real_time.filter(|number| (RTMIN..=RTMAX).contains(number)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_have_the_names_that_docker_knows() {
+        for (text, number) in [
+            ("SIGTERM", 15),
+            ("kill", 9),
+            ("64", 64),
+            ("SIGRTMIN+3", 37),
+            ("RTMAX-1", 63),
+            ("SIGRTMIN", 34),
+            ("SIGIOT", 6),
+        ] {
+            assert_eq!(signal_number(text), Some(number), "{text}");
+        }
+        for text in ["0", "65", "FOO", "RTMIN+31", "RTMAX-31", "RTMIN-1"] {
+            assert_eq!(signal_number(text), None, "{text}");
+        }
+    }
+}
