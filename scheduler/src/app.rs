@@ -1,6 +1,7 @@
 //! One scheduler from its start to its end.
 
 use crate::agents::Agents;
+use crate::api::Api;
 use crate::cluster::{Cluster, ReadError, Voter};
 use crate::config::Config;
 use crate::contacts::Contacts;
@@ -50,6 +51,7 @@ pub async fn run(config: Config, links: &Handle) -> Result<()> {
     let transfers = Transfers::default();
     let places = PlacesService::new(cluster.clone());
     let agents = Agents::new(credentials.clone());
+    let pull = Api::new(cluster.clone(), credentials.clone(), transfers.clone()).puller();
     let services = Services {
         cluster: cluster.clone(),
         contacts: contacts.clone(),
@@ -64,7 +66,8 @@ pub async fn run(config: Config, links: &Handle) -> Result<()> {
     let upgrading = tokio::spawn(upgrade::run(cluster.clone(), contacts.clone()));
     let observing = tokio::spawn(contacts.clone().observe_leaders(cluster.clone()));
     let locating = tokio::spawn(places.keep());
-    let leading = tokio::spawn(leader::run(cluster.clone(), contacts, transfers, agents, config.planning()));
+    let leading =
+        tokio::spawn(leader::run(cluster.clone(), contacts, transfers, agents, config.planning(), pull));
     tracing::info!(id = config.id, listen = %config.listen, "serving");
     let ended = wait_for_the_end(failure).await;
     if ended.is_ok() {

@@ -9,6 +9,7 @@
 use crate::agents::Agents;
 use crate::cluster::{Cluster, ProposeError};
 use crate::contacts::Contacts;
+use crate::prepull::{Prepulls, Pull};
 use crate::raft::host::Standing;
 use crate::transfers::Transfers;
 use dray_model::ids::{NodeName, TaskId};
@@ -50,6 +51,7 @@ pub async fn run(
     transfers: Transfers,
     agents: Agents,
     planning: Config,
+    pull: Pull,
 ) {
     let planning = Config { steps_max: STEPS_MAX, ..planning };
     let mut standing = cluster.handle().subscribe_standing();
@@ -73,7 +75,7 @@ pub async fn run(
             planning: &planning,
             term,
         };
-        leader.lead(&mut standing).await;
+        leader.lead(&mut standing, Prepulls::new(pull.clone())).await;
         contacts.end_term();
         transfers.clear();
         tracing::info!(term, "this scheduler no longer leads");
@@ -90,7 +92,7 @@ struct Leader<'a> {
 }
 
 impl Leader<'_> {
-    async fn lead(&self, standing: &mut watch::Receiver<Standing>) {
+    async fn lead(&self, standing: &mut watch::Receiver<Standing>, mut prepulls: Prepulls) {
         let mut applied = self.cluster.handle().subscribe_applied();
         let (elected, mut next_look) = (Instant::now(), Instant::now());
         let mut planning = self.planning.clone();
@@ -105,7 +107,11 @@ impl Leader<'_> {
                 steps.extend(heard.verdicts.into_iter().map(of_verdict));
                 next_look = began + pause;
             }
-            steps.extend(self.cluster.handle().view(|state| self.plan(state, &planning)));
+            self.cluster.handle().view(|state| {
+                steps.extend(
+                    self.plan(state, &planning).into_iter().filter_map(|step| prepulls.admit(state, step)),
+                );
+            });
             let took = began.elapsed();
             self.add_last_words(&mut steps).await;
             if self.propose(steps).await {

@@ -19,6 +19,7 @@
 //! schedulers  what schedulers ask of each other
 //! bootstrap   founds a new cluster
 //! leader      the loop that plans while this scheduler leads
+//! prepull     pulls the images of a cron job before its run
 //! herald      wakes the sessions of those nodes that a change concerns
 //! upgrade     raises the cluster's level when all schedulers and agents know the next one
 //! timing      refuses to start beside schedulers that count leases differently
@@ -48,6 +49,7 @@ pub mod contacts;
 pub mod herald;
 pub mod leader;
 pub mod places;
+pub mod prepull;
 pub mod raft;
 pub mod schedulers;
 pub mod server;

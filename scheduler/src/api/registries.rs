@@ -9,6 +9,7 @@ use super::Api;
 use super::error::{of_refusal, parsed};
 use super::images::{ImageAgent, receivers};
 use super::stream::Boxed;
+use crate::prepull::Pull;
 use dray_model::Liveness;
 use dray_model::ids::NodeName;
 use dray_model::image::{DEFAULT_REGISTRY, Image, normalised, registry_name, repository, split_host};
@@ -16,10 +17,11 @@ use dray_model::secret::{Kind, SecretId};
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use failover::Client;
-use futures::{TryStreamExt, stream};
+use futures::{TryFutureExt, TryStreamExt, stream};
 use scheduler_core::{Refusal, State};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 use wire::image_news::News;
 use wire::registries_server::Registries;
@@ -129,6 +131,18 @@ impl Registries for Api {
 }
 
 impl Api {
+    /// Pulls images as `clusterctl image pull` does, for the scheduler itself.
+    pub fn puller(self) -> Pull {
+        Arc::new(move |reference| {
+            let api = self.clone();
+            let pulling = async move {
+                let request = Request::new(wire::PullRequest { reference, ..Default::default() });
+                api.pull(request).await?.into_inner().try_for_each(async |_| Ok(())).await
+            };
+            Box::pin(pulling.map_err(|status: Status| status.message().to_owned()))
+        })
+    }
+
     async fn announce_if_done(
         self,
         node: NodeName,

@@ -86,6 +86,27 @@ fn another_node_takes_over_from_one_that_cannot_reach_the_registry() -> Result<(
     })
 }
 
+#[test]
+fn a_cron_job_that_always_pulls_runs_the_newest_image() -> Result<()> {
+    with("cron-pull", ONE, |cluster| {
+        let dir = tempfile::tempdir()?;
+        let (registry, base) = (Registry::plain(cluster, dir.path())?, Layer::shell()?);
+        let host = registry.address;
+        says(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
+        registry.put_image("app:1", &[&base, &version("one")?])?;
+        let container = json!({"name": "main", "image": format!("{host}/app:1"), "pullPolicy": "always", "command": ["cat", "/version"]});
+        let spec = json!({"kind": "cron", "cron": {"schedule": "*/2 * * * * *"}, "template": {"containers": [container]}});
+        let manifest =
+            json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "tick"}, "spec": spec});
+        cluster.apply(&manifest.to_string())?;
+        registry.put_image("app:1", &[&base, &version("two")?])?;
+        wait::settled("a run of the new image", SOON, || says(cluster, "logs tick-0", "", &["two"]))?;
+        drop(registry);
+        wait::settled("a run to be left out", SOON, || says(cluster, "get events", "", &["failed to pull"]))?;
+        says(cluster, "delete tick", "", &[])
+    })
+}
+
 /// Follows the advice of the errors until the cluster is logged in.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
     refuses(cluster, "apply -f -", manifest, &["stdin:10", "isn't trusted", "--authority"])?;
