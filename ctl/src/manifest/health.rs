@@ -5,6 +5,7 @@ use dray_model::health::{Check, Health, Probe, Scheme};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -41,6 +42,8 @@ struct Http {
     path: String,
     #[serde(default)]
     scheme: Scheme,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    headers: BTreeMap<String, String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -87,7 +90,9 @@ impl Written {
     /// The probe; an error if it asks for nothing, or for several things.
     fn read<E: Error>(self) -> Result<Probe, E> {
         let Written { http, tcp, exec, grpc, every, timeout, failures, starting } = self;
-        let http = http.map(|Http { port, path, scheme }| ("http", Check::Http { port, path, scheme }));
+        let http = http.map(|Http { port, path, scheme, headers }| {
+            ("http", Check::Http { port, path, scheme, headers })
+        });
         let tcp = tcp.map(|Tcp { port }| ("tcp", Check::Tcp { port }));
         let exec = exec.map(|Exec { command }| ("exec", Check::Exec { command }));
         let grpc = grpc.map(|Grpc { port, service }| ("grpc", Check::Grpc { port, service }));
@@ -105,8 +110,8 @@ impl Written {
         let Probe { check, every, timeout, failures, starting } = probe.clone();
         let times = Written { every, timeout, failures, starting, ..Written::default() };
         match check {
-            Check::Http { port, path, scheme } => {
-                Written { http: Some(Http { port, path, scheme }), ..times }
+            Check::Http { port, path, scheme, headers } => {
+                Written { http: Some(Http { port, path, scheme, headers }), ..times }
             }
             Check::Tcp { port } => Written { tcp: Some(Tcp { port }), ..times },
             Check::Exec { command } => Written { exec: Some(Exec { command }), ..times },

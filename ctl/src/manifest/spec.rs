@@ -556,7 +556,12 @@ mod tests {
                 timeout: Duration::from_secs(1),
                 failures: 5,
                 starting: Duration::ZERO,
-                ..Probe::new(Check::Http { port: 80, path: "/healthz".into(), scheme: Scheme::Https })
+                ..Probe::new(Check::Http {
+                    port: 80,
+                    path: "/healthz".into(),
+                    scheme: Scheme::Https,
+                    headers: [("Host".into(), "shop".into())].into(),
+                })
             })),
             live: Some(Probe::new(Check::Exec { command: vec!["true".into()] })),
         }

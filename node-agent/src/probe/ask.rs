@@ -27,9 +27,9 @@ pub(super) async fn ask(
     turn: Turn,
 ) -> Result<(), Failure> {
     match check {
-        Check::Http { port, path, scheme } => {
+        Check::Http { port, path, scheme, headers } => {
             let stream = connect(ip, *port).await?;
-            http::get(stream, *scheme, path).await
+            http::get(stream, *scheme, path, headers).await
         }
         Check::Tcp { port } => connect(ip, *port).await.map(drop),
         Check::Exec { command } => command::run(machine, id, command, turn).await,
@@ -61,7 +61,7 @@ pub(super) async fn serving(address: SocketAddr, service: &str) -> Result<(), Fa
 pub(super) fn no_answer(check: &Check, within: Duration) -> Failure {
     let within = humantime::format_duration(within);
     failure(match check {
-        Check::Http { port, path, scheme: _ } => format!("no answer from :{port}{path} within {within}"),
+        Check::Http { port, path, .. } => format!("no answer from :{port}{path} within {within}"),
         Check::Tcp { port } | Check::Grpc { port, service: _ } => {
             format!("no answer from :{port} within {within}")
         }

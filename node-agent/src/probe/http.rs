@@ -5,21 +5,29 @@ use super::tls;
 use agent_core::health::Failure;
 use dray_model::health::Scheme;
 use hyper::client::conn::http1::handshake;
-use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper::{Request, Response, body::Incoming};
 use hyper_util::rt::TokioIo;
+use std::collections::BTreeMap;
 use std::pin::pin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 /// Asks for a page. A status from 200 to 399 is a success; a redirection isn't followed.
-pub(super) async fn get(stream: TcpStream, scheme: Scheme, path: &str) -> Result<(), Failure> {
+pub(super) async fn get(
+    stream: TcpStream,
+    scheme: Scheme,
+    path: &str,
+    headers: &BTreeMap<String, String>,
+) -> Result<(), Failure> {
     let address = stream.peer_addr().map_err(|error| failure(error.to_string()))?;
     let port = address.port();
-    let request = Request::get(path)
-        .header(HOST, address.to_string())
-        .header(USER_AGENT, "dray-probe")
-        .header(CONNECTION, "close")
+    let host = address.to_string();
+    let defaults = [("host", host.as_str()), ("user-agent", "dray-probe"), ("connection", "close")];
+    let defaults =
+        defaults.into_iter().filter(|(name, _)| !headers.keys().any(|own| own.eq_ignore_ascii_case(name)));
+    let all = defaults.chain(headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    let request = all
+        .fold(Request::get(path), |request, (name, value)| request.header(name, value))
         .body(String::new())
         .map_err(|error| failure(format!("ask for :{port}{path}: {error}")))?;
     let answer = match scheme {

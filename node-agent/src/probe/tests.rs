@@ -44,12 +44,29 @@ async fn a_page_says_whether_a_program_works() {
         let (listener, address) = listen().await;
         let asking = async {
             let stream = connect(Ipv4Addr::LOCALHOST, address.port()).await?;
-            http::get(stream, Scheme::Http, "/healthz?full").await
+            http::get(stream, Scheme::Http, "/healthz?full", &[].into()).await
         };
         let serving = async { answer(listener.accept().await.unwrap().0, bytes).await };
         let (asked, ()) = tokio::join!(asking, serving);
         assert_eq!(what(asked, address.port()), says.map_err(str::to_owned), "{bytes:?}");
     }
+}
+
+#[tokio::test]
+async fn headers_of_the_probe_replace_the_default_ones() {
+    let (listener, address) = listen().await;
+    let headers = [("Host".into(), "shop.example".into()), ("X-Probe".into(), "1".into())].into();
+    let asking = async {
+        http::get(connect(Ipv4Addr::LOCALHOST, address.port()).await?, Scheme::Http, "/", &headers).await
+    };
+    let serving = async {
+        let mut request = [0; 1024];
+        let count = listener.accept().await.unwrap().0.read(&mut request).await.unwrap();
+        String::from_utf8_lossy(&request[..count]).into_owned()
+    };
+    let (_, request) = tokio::join!(asking, serving);
+    let hosts: Vec<_> = request.lines().filter(|line| line.starts_with("host:")).collect();
+    assert!(hosts == ["host: shop.example"] && request.contains("x-probe: 1\r\n"), "{request}");
 }
 
 #[tokio::test]
@@ -63,7 +80,7 @@ async fn any_certificate_will_do() {
     let (listener, address) = listen().await;
     let asking = async {
         let stream = connect(Ipv4Addr::LOCALHOST, address.port()).await?;
-        http::get(stream, Scheme::Https, "/healthz?full").await
+        http::get(stream, Scheme::Https, "/healthz?full", &[].into()).await
     };
     let serving = async {
         let stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();

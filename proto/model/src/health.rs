@@ -5,6 +5,7 @@
 
 use crate::duration;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// What a manifest says of a container's health.
@@ -70,6 +71,9 @@ pub enum Check {
         path: String,
         /// Whether the connection is encrypted.
         scheme: Scheme,
+        /// Request headers. They replace the default ones of the same names, such as `Host`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        headers: BTreeMap<String, String>,
     },
     /// A connection, which must be accepted.
     Tcp {

@@ -34,12 +34,12 @@ impl TryFrom<wire::Health> for Health {
 impl From<Probe> for wire::Probe {
     fn from(probe: Probe) -> Self {
         let check = match probe.check {
-            Check::Http { port, path, scheme } => {
+            Check::Http { port, path, scheme, headers } => {
                 let scheme = match scheme {
                     Scheme::Http => wire::Scheme::Http,
                     Scheme::Https => wire::Scheme::Https,
                 };
-                Asked::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into() })
+                Asked::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into(), headers })
             }
             Check::Tcp { port } => Asked::Tcp(wire::TcpCheck { port: port.into() }),
             Check::Exec { command } => Asked::Exec(wire::ExecCheck { command }),
@@ -64,7 +64,7 @@ impl TryFrom<wire::Probe> for Probe {
                     wire::Scheme::Unspecified | wire::Scheme::Http => Scheme::Http,
                     wire::Scheme::Https => Scheme::Https,
                 };
-                Check::Http { port: port(http.port)?, path: http.path, scheme }
+                Check::Http { port: port(http.port)?, path: http.path, scheme, headers: http.headers }
             }
             Some(Asked::Tcp(tcp)) => Check::Tcp { port: port(tcp.port)? },
             Some(Asked::Exec(exec)) => Check::Exec { command: exec.command },

@@ -3,11 +3,13 @@
 use super::{Findings, check_duration};
 use crate::health::{Check, Health, Probe};
 use crate::spec::Container;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const EVERY_MIN: Duration = Duration::from_millis(100);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const HOUR: Duration = Duration::from_secs(3600);
+const HEADERS_MAX: usize = 32;
 const FAILURES_MAX: u32 = 100;
 /// The longest path of an HTTP request, and the longest name of a gRPC service, in bytes.
 const TEXT_MAX: usize = 1024;
@@ -49,8 +51,9 @@ fn check_question(found: &mut Findings, path: &str, check: &Check) {
     let mut check_port =
         |kind: &str, port: u16| found.check(port > 0, format!("{path}.{kind}.port"), "0 is not a port");
     match check {
-        Check::Http { port, path: asked, scheme: _ } => {
+        Check::Http { port, path: asked, scheme: _, headers } => {
             check_port("http", *port);
+            check_headers(found, &format!("{path}.http.headers"), headers);
             let fine = asked.starts_with('/') && asked.len() <= TEXT_MAX;
             found.check(
                 fine && asked.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#'),
@@ -70,5 +73,26 @@ fn check_question(found: &mut Findings, path: &str, check: &Check) {
             let fine = service.len() <= TEXT_MAX && service.bytes().all(|byte| byte.is_ascii_graphic());
             found.check(fine, format!("{path}.grpc.service"), format!("{service:?} can't name a service"));
         }
+    }
+}
+
+/// Names are tokens, and values have no control characters (RFC 9110, 5.1 and 5.5).
+fn check_headers(found: &mut Findings, path: &str, headers: &BTreeMap<String, String>) {
+    found.check(headers.len() <= HEADERS_MAX, path, format!("has more than {HEADERS_MAX} headers"));
+    for (name, value) in headers {
+        let is_token =
+            name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte));
+        found.check(
+            is_token && (1..=TEXT_MAX).contains(&name.len()),
+            path,
+            format!("{name:?} is not a header name"),
+        );
+        let is_text =
+            value.len() <= TEXT_MAX && value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
+        found.check(
+            is_text,
+            path,
+            format!("the value of {name:?} must be printable ASCII, at most {TEXT_MAX} bytes"),
+        );
     }
 }
