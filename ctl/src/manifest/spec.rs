@@ -199,6 +199,8 @@ struct VolumeMount {
     copy_every: Duration,
     #[serde(default, skip_serializing_if = "is_default")]
     from_image: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    read_only: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -544,6 +546,7 @@ mod tests {
                 size: MemoryBytes(1 << 30),
                 copies: 2,
                 from_image: true,
+                read_only: true,
                 copy_every: Duration::from_secs(10),
             }],
             host_paths: vec![spec::HostPath {

@@ -65,12 +65,13 @@ pub struct Overrides {
 
 /// A mount of a directory that belongs to this container alone. Files in it have the ids that the container sees.
 #[must_use]
-pub fn bind_own(source: &Path, destination: &Path) -> Mount {
+pub fn bind_own(source: &Path, destination: &Path, read_only: bool) -> Mount {
     let mut mount = Mount::default();
     mount.set_destination(destination.to_owned());
     mount.set_typ(Some("bind".to_owned()));
     mount.set_source(Some(source.to_owned()));
-    mount.set_options(Some(["bind", "idmap", "nosuid", "nodev"].map(str::to_owned).into()));
+    let options = ["bind", "idmap", "nosuid", "nodev"].into_iter().chain(read_only.then_some("ro"));
+    mount.set_options(Some(options.map(str::to_owned).collect()));
     mount
 }
 
@@ -79,7 +80,7 @@ pub fn bind_own(source: &Path, destination: &Path) -> Mount {
 /// everybody may do is allowed: "read-only" means nothing for sockets, pipes and leases.
 #[must_use]
 pub fn bind_shared(source: &Path, destination: &Path, read_only: bool) -> Mount {
-    let mut mount = bind_own(source, destination);
+    let mut mount = bind_own(source, destination, read_only);
     let ids = (!read_only && !is_remote(source)).then_some("idmap");
     let access = if read_only { "ro" } else { "rw" };
     let options = ["bind", "nosuid", "nodev", NO_SYMLINKS, access].into_iter().chain(ids);

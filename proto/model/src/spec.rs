@@ -229,7 +229,8 @@ impl Template {
                 let is_same =
                     |to: &&VolumeMount| (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path);
                 if let Some(to) = to.volumes.iter().find(is_same) {
-                    *volume = VolumeMount { copies: volume.copies, ..to.clone() };
+                    *volume =
+                        VolumeMount { copies: volume.copies, read_only: volume.read_only, ..to.clone() };
                 }
             }
         }
@@ -336,6 +337,9 @@ pub struct VolumeMount {
     /// Whether an empty volume gets what the image has at its path, before the container starts.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub from_image: bool,
+    /// Whether this container may only read the volume.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub read_only: bool,
 }
 
 impl VolumeMount {

@@ -164,10 +164,7 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         None => cx.report.note(definition, "becomes a volume in the cluster that holds 10Gi, without the data that Docker may have; `x-dray: { size: 50Gi }` sets another size"),
     }
     if mount.read_only {
-        cx.report.note(
-            node,
-            "the container can write to this volume all the same: volumes have no read-only mode",
-        );
+        volume.set("readOnly", node.with_plain(true));
     }
     to.push("volumes", volume);
     Ok(())

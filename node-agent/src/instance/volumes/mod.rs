@@ -193,7 +193,7 @@ pub(crate) fn open_volumes(
     let mount = |wanted: &VolumeMount| {
         let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
         let volume = volume.with_context(|| format!("the cluster knows no volume {}", wanted.name))?;
-        Ok(bind_own(&home(machine, &volume.dir).files(), Path::new(&wanted.mount_path)))
+        Ok(bind_own(&home(machine, &volume.dir).files(), Path::new(&wanted.mount_path), wanted.read_only))
     };
     wanted.iter().map(mount).collect()
 }

@@ -26,6 +26,7 @@ mod places;
 mod postcopy;
 mod postgres;
 mod precopy;
+mod read_only;
 mod recovery;
 mod registries;
 mod secrets;
