@@ -189,6 +189,7 @@ mod tests {
         "diff box-0 -o json",
         "stats web box-0 --no-stream",
         "wait box-0 --for ready --timeout 1m",
+        "checkpoint list -w --no-headers -l app=redis",
         "exec -it redis-0 -- sh -c ls",
         "port-forward shop 8080:80 9090",
         "port-forward task/shop-0 80 --address 0.0.0.0",

@@ -5,10 +5,10 @@ mod file;
 
 use super::delete::{self, How};
 use super::waiting::until_restored;
-use super::{dry_suffix, request_id, style, within};
+use super::{dry_suffix, get, request_id, style, within};
 use crate::client::Client;
 use crate::cmd::describe;
-use crate::object::{self, Kind, Object, Target, bare};
+use crate::object::{Kind, Object, Target, bare};
 use crate::output::{Format, Out};
 use clap::Subcommand;
 use dray_proto::v1::RestoreCheckpointRequest;
@@ -27,7 +27,7 @@ const LIST_EXAMPLES: &str = "\
 Examples:
   clusterctl checkpoint list
   clusterctl checkpoint list -l app=redis -o wide
-  clusterctl get checkpoints -w                 print each change";
+  clusterctl checkpoint list -w                 print each change";
 
 const DESCRIBE_EXAMPLES: &str = "\
 Examples:
@@ -73,14 +73,7 @@ enum Command {
     Create(create::Args),
     /// List checkpoints
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
-    List {
-        /// List only checkpoints of tasks with these labels: key=value, key!=value, key, !key, separated by commas
-        #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
-        selector: String,
-        /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
-        output: Format,
-    },
+    List(get::Listing),
     /// Show everything about checkpoints, with their recent events
     #[command(after_help = DESCRIBE_EXAMPLES)]
     Describe {
@@ -143,7 +136,7 @@ enum Command {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args) => return create::run(args, client, out).await,
-        Command::List { selector, output } => list(client, selector, *output, out).await?,
+        Command::List(listing) => return get::list(Kind::Checkpoint, listing, client, out).await,
         Command::Describe { names } => {
             describe::all(client, Kind::Checkpoint, &bare_all(names)?, out).await?
         }
@@ -172,14 +165,6 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 
 fn bare_all(names: &[String]) -> anyhow::Result<Vec<String>> {
     Ok(names.iter().map(|name| bare(Kind::Checkpoint, name)).collect::<Result<_, _>>()?)
-}
-
-async fn list(client: &Client, selector: &str, format: Format, out: &mut Out) -> anyhow::Result<()> {
-    let checkpoints = object::list(client, Kind::Checkpoint, selector).await?;
-    if checkpoints.is_empty() && format.is_for_people() {
-        out.note("There are no checkpoints.");
-    }
-    out.objects(&checkpoints, style(format), false)
 }
 
 async fn restore(

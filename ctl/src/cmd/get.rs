@@ -39,6 +39,15 @@ pub(crate) struct Args {
     /// A kind of object, and names if you don't want all: `tasks`, `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND [NAME]")]
     target: Vec<String>,
+    #[command(flatten)]
+    listing: Listing,
+    #[command(flatten)]
+    filter: Filter,
+}
+
+/// The flags of `get` that apply to every kind of object.
+#[derive(Debug, clap::Args)]
+pub(super) struct Listing {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
@@ -51,14 +60,32 @@ pub(crate) struct Args {
     /// Print no heading
     #[arg(long)]
     no_headers: bool,
-    #[command(flatten)]
-    filter: Filter,
 }
 
 /// Runs `get`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mut target = Target::parse(&args.target)?;
     let filter = args.filter.clone().fitted_to(&mut target)?;
+    show(target, &filter, &args.listing, client, out).await
+}
+
+/// Lists all objects of a kind, as `get` does.
+pub(super) async fn list(
+    kind: Kind,
+    args: &Listing,
+    client: &Client,
+    out: &mut Out,
+) -> anyhow::Result<ExitCode> {
+    show(Target { kind, names: Vec::new() }, &Filter::default(), args, client, out).await
+}
+
+async fn show(
+    target: Target,
+    filter: &Filter,
+    args: &Listing,
+    client: &Client,
+    out: &mut Out,
+) -> anyhow::Result<ExitCode> {
     if !target.names.is_empty() && !args.selector.is_empty() {
         return Err(Usage("use names or --selector, not both".into()).into());
     }
