@@ -4,6 +4,8 @@
 //! command is run in it as by `exec`, so that none of its output is missed and its input can end. With `-d` as well, the
 //! container's first process gets the input and the terminal, for `attach`.
 
+mod docker;
+
 use super::{INTERRUPTED, delete, exec, logs, request_id, unless_interrupted};
 use crate::client::Client;
 use crate::error::Usage;
@@ -58,8 +60,11 @@ pub(crate) struct Args {
     /// A variable; without a value it is taken from here
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// The most memory that it may use: 64Mi, 2Gi
-    #[arg(short, long, value_name = "SIZE")]
+    /// A file with one variable per line, as for `docker run`
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<std::path::PathBuf>,
+    /// The most memory that it may use: 64Mi, 2Gi, or as in Docker 64m, 2g
+    #[arg(short, long, value_name = "SIZE", value_parser = docker::memory)]
     memory: Option<MemoryBytes>,
     /// How many processors it may use: 500m, 2
     #[arg(long, value_name = "NUMBER")]
@@ -232,7 +237,7 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
             args.entrypoint.iter().cloned().collect()
         },
         args: if waits { Vec::new() } else { args.command.clone() },
-        env: args.env.iter().map(|text| variable(text)).collect::<anyhow::Result<_>>()?,
+        env: docker::environment(&args.env_file, &args.env)?,
         working_dir: args.workdir.clone().unwrap_or_default(),
         user: args.user.clone().unwrap_or_default(),
         host_paths: args.volume.clone(),
