@@ -1,5 +1,7 @@
 //! `registry`: tells the cluster how to reach registries, and what to take from them.
 
+mod docker;
+
 use crate::client::{Client, Patience};
 use crate::error::Usage;
 use crate::output::{Format, Out, table};
@@ -18,6 +20,7 @@ Examples:
   clusterctl registry login -u alice                               Docker Hub; asks for the password
   echo $TOKEN | clusterctl registry login ghcr.io -u alice --password-stdin
   clusterctl registry login registry.example.com --authority ca.pem --signed-by cosign.pub
+  clusterctl registry login ghcr.io --from-docker                  Docker's login, also from a credential helper
   clusterctl registry login 10.0.0.9:5000 --plain-http
   clusterctl registry login docker.io --mirror 10.0.0.9:5000
   clusterctl registry login default --proxy http://proxy:3128      for all registries
@@ -77,6 +80,9 @@ struct Login {
     /// Read the password from standard input instead of asking for it
     #[arg(long, requires = "username")]
     password_stdin: bool,
+    /// Copy the login that Docker has on this machine, in its config.json or in a credential helper
+    #[arg(long, conflicts_with = "username")]
+    from_docker: bool,
     /// Also trust the certificates in this file (PEM)
     #[arg(long, value_name = "FILE")]
     authority: Vec<PathBuf>,
@@ -116,6 +122,12 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 
 async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let host = registry_name(&args.host);
+    let (username, password) = match &args.username {
+        Some(username) => (username.clone(), password(args, out)?),
+        None if args.from_docker => docker::credentials(&host)?,
+        None => Default::default(),
+    };
+    let done = if username.is_empty() { "configured" } else { "logged in" };
     let registry = Registry {
         host: host.clone(),
         authorities_pem: read_pem(&args.authority)?,
@@ -123,8 +135,8 @@ async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<(
         plain_http: args.plain_http,
         proxy: args.proxy.clone().unwrap_or_default(),
         mirrors: args.mirror.clone(),
-        username: args.username.clone().unwrap_or_default(),
-        password: if args.username.is_some() { password(args, out)? } else { String::new() },
+        username,
+        password,
     };
     if registry == (Registry { host: host.clone(), ..Registry::default() }) {
         return Err(Usage("there is nothing to store: add --username NAME, or another setting".into()).into());
@@ -138,7 +150,6 @@ async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<(
             "{host} has asked for no password, so yours wasn't checked; `clusterctl registry logout {host}` forgets it"
         ));
     }
-    let done = if args.username.is_some() { "logged in" } else { "configured" };
     Ok(out.line(format_args!("registry/{host} {done}"))?)
 }
 

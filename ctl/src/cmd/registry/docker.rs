@@ -1,0 +1,77 @@
+//! Finds the login that Docker has for a registry: from its credential helper, or from its `config.json`.
+
+use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use dray_model::image::DOCKER_HUB;
+use serde_json::Value;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+/// The name under which Docker stores the login of Docker Hub.
+const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
+
+/// The user name and the password that Docker would use for a registry.
+pub(super) fn credentials(host: &str) -> Result<(String, String)> {
+    let home = || Some(std::env::home_dir()?.join(".docker"));
+    let dir = std::env::var_os("DOCKER_CONFIG")
+        .map(PathBuf::from)
+        .or_else(home)
+        .context("there is no home directory")?;
+    let file = dir.join("config.json");
+    let find = || find(&serde_json::from_slice(&std::fs::read(&file)?)?, host, ask_helper);
+    find().with_context(|| format!("failed to get the login of {host} from {}", file.display()))
+}
+
+fn find(config: &Value, host: &str, ask: impl Fn(&str, &str) -> Result<Value>) -> Result<(String, String)> {
+    let key = if host == DOCKER_HUB { DOCKER_HUB_KEY } else { host };
+    let helper = config["credHelpers"][key].as_str().or(config["credsStore"].as_str());
+    if let Some(helper) = helper.filter(|name| !name.is_empty()) {
+        let answer = ask(helper, key)?;
+        let field =
+            |name| answer[name].as_str().with_context(|| format!("the helper's answer has no {name}"));
+        ensure!(
+            field("Username")? != "<token>",
+            "it is an identity token, which Dray can't use; log in with --username"
+        );
+        return Ok((field("Username")?.into(), field("Secret")?.into()));
+    }
+    let stored = config["auths"][key]["auth"].as_str().context("there is none; run `docker login` first")?;
+    let stored = String::from_utf8(BASE64_STANDARD.decode(stored)?)?;
+    let (username, password) = stored.split_once(':').context("`auth` is not USER:PASSWORD")?;
+    ensure!(!password.is_empty(), "it has no password; log in with --username");
+    Ok((username.into(), password.into()))
+}
+
+/// Runs `docker-credential-HELPER get`, which reads the registry's name and prints JSON.
+fn ask_helper(helper: &str, key: &str) -> Result<Value> {
+    let program = format!("docker-credential-{helper}");
+    let mut command = Command::new(&program);
+    let child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+    let mut child = child.with_context(|| format!("failed to run {program}"))?;
+    // A helper that exits without reading says why below.
+    let _ = child.stdin.take().map(|mut input| input.write_all(key.as_bytes()));
+    let output = child.wait_with_output()?;
+    ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stdout).trim());
+    serde_json::from_slice(&output.stdout).with_context(|| format!("{program} printed no JSON"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_helper_comes_before_the_store_and_the_store_before_the_file() {
+        let login = |config: &Value, host| {
+            let ask = |helper: &str, key: &str| Ok(json!({"Username": helper, "Secret": key}));
+            find(config, host, ask).map(|(username, password)| format!("{username} {password}")).ok()
+        };
+        let mut config = json!({"credHelpers": {"ecr.example": "ecr"}, "auths": {DOCKER_HUB_KEY: {"auth": "YW5uOmE6Yg=="}}});
+        assert_eq!(login(&config, "ecr.example").unwrap(), "ecr ecr.example");
+        assert_eq!(login(&config, "docker.io").unwrap(), "ann a:b");
+        assert_eq!(login(&config, "other.example"), None);
+        config["credsStore"] = "pass".into();
+        assert_eq!(login(&config, "docker.io").unwrap(), format!("pass {DOCKER_HUB_KEY}"));
+    }
+}
