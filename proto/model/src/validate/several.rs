@@ -13,7 +13,11 @@ pub(super) fn check_containers(found: &mut Findings, template: &Template) {
     found.check(
         all.len() <= CONTAINERS_MAX,
         field,
-        format!("{} containers are more than {CONTAINERS_MAX}", all.len()),
+        format!(
+            "{} containers are more than {CONTAINERS_MAX}; split them into several workloads. Compose services that share a \
+             volume become one workload: mount a shared directory of the nodes instead (docs/data.md)",
+            all.len()
+        ),
     );
     found.check(all.iter().any(|container| !container.init), field, "needs a container without `init: true`");
     if let Some(main) = all.iter().position(|container| !container.init) {
