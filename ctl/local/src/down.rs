@@ -53,6 +53,8 @@ pub fn take_down(dir: &Path, leave: Leave, say: &mut dyn FnMut(String)) -> Resul
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
     failures.extend(kill_members(&made).err());
     failures.extend(cgroup::remove(&made.cgroups).err());
+    // Killed agents leave these behind. They are idle and empty, so a kernel without tracefs is no failure.
+    let _no_tracefs = container_volume::remove_stale_traces();
     say("namespaces and mounts".to_owned());
     failures.extend(remove_pins(&made).err());
     failures.extend(made.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));

@@ -66,6 +66,9 @@ impl Node {
         if let Err(error) = machine.blocking(thaw_all).await {
             tracing::error!("let containers write to their volumes again: {error:#}");
         }
+        if let Err(error) = machine.blocking(|_| Ok(container_volume::remove_stale_traces()?)).await {
+            tracing::warn!("failed to remove the trace instances of an earlier agent: {error:#}");
+        }
         let observed = adopt::adopt(&parts, &page.assignment).await?;
         let reports = watch::Sender::default();
         Ok(Node {

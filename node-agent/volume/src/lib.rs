@@ -13,6 +13,9 @@
 //! Target: open -> apply, ...                                                 apply     -> finish -> mount
 //! ```
 //!
+//! Every round checks the tracked writes against the device's counters. If they differ, it compares checksums instead
+//! ([`Source::on_gap`]).
+//!
 //! The copy has the same files with the same inode numbers. When something goes wrong, drop [`Frozen`] first, since it blocks
 //! whoever writes; then let the container go on, and delete the copy.
 //!
@@ -29,11 +32,11 @@
 
 mod blocks;
 mod copy_files;
+mod counters;
 mod failure;
 mod image;
 mod image_reader;
 mod image_writer;
-mod listener;
 mod loop_device;
 mod mount;
 mod pieces;
@@ -43,13 +46,14 @@ mod stream;
 mod sums;
 mod sys;
 mod target;
-mod tracepoint;
+mod trace;
+mod tracker;
 
+pub use counters::Sectors;
 pub use failure::Failure;
 pub use image::{
     CreateError, GrowError, SIZE_BYTES_MIN, create, grow, grow_unmounted, is_volume, sync_parent,
 };
-pub use listener::ListenError;
 pub use loop_device::AttachError;
 pub use mount::{
     Frozen, MountError, Provisioning, Usage, freeze, mount, mount_as, sync, thaw, unmount, usage,
@@ -58,6 +62,8 @@ pub use second_copy::{CopyError, SecondCopy, Taken};
 pub use source::{SendError, Source, send_at_rest};
 pub use stream::StreamError;
 pub use target::{ApplyError, Target};
+pub use trace::remove_stale_traces;
+pub use tracker::{TrackError, TrackingGap};
 
 /// What went in a round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -20,6 +20,64 @@ use crate::stream::Record;
 /// The most parts that an image is divided into. Their sums take 2 MiB.
 const PARTS_MAX: u64 = 1 << 18;
 
+/// The sum of a part whose content isn't known. A real sum has this value as rarely as two sums collide.
+const UNKNOWN: u64 = u64::MAX;
+
+/// The sums of what the receiver has, kept by the sender from the records that it sends. They tell what to send when tracking
+/// has failed. A part that was updated only in places has no known sum, and is then sent again.
+#[derive(Debug, Default)]
+pub(crate) struct SentSums {
+    part_bytes: u64,
+    sums: Vec<u64>,
+    /// Where the last record ended, and the sum of its part so far, if the part was sent from its start without a gap.
+    partial: Option<(u64, u64)>,
+}
+
+impl SentSums {
+    /// Starts from the receiver's own list.
+    pub(crate) fn of_list(list: &[u64]) -> Self {
+        let Some((&part_bytes, sums)) = list.split_first() else { return Self::default() };
+        Self { part_bytes, sums: sums.to_vec(), partial: None }
+    }
+
+    /// The list for [`find_same`].
+    pub(crate) fn list(&self) -> Vec<u64> {
+        [&[self.part_bytes], &self.sums[..]].concat()
+    }
+
+    /// Notes a record that was sent. A round begins with [`Record::Start`].
+    pub(crate) fn note(&mut self, record: Record<'_>) {
+        match record {
+            Record::Start { size_bytes, .. } => self.resize(size_bytes),
+            Record::Data { offset, data } => self.note_range(offset..offset + data.len() as u64, Some(data)),
+            Record::Hole { offset, bytes } => self.note_range(offset..offset + bytes, None),
+            Record::End { .. } => {}
+        }
+    }
+
+    fn resize(&mut self, size_bytes: u64) {
+        if self.part_bytes != part_bytes(size_bytes) {
+            *self = Self { part_bytes: part_bytes(size_bytes), ..Self::default() };
+        }
+        self.sums.resize(in_memory(size_bytes.div_ceil(self.part_bytes)), UNKNOWN);
+    }
+
+    fn note_range(&mut self, range: Range<u64>, data: Option<&[u8]>) {
+        let mut at = range.start;
+        while at < range.end {
+            let part = at / self.part_bytes;
+            let (part_start, part_end) = (part * self.part_bytes, (part + 1) * self.part_bytes);
+            let end = range.end.min(part_end);
+            let continued = self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
+            let before = if at == part_start { Some(0) } else { continued };
+            let here = data.map(|data| &data[in_memory(at - range.start)..in_memory(end - range.start)]);
+            let sum = before.map(|sum| here.map_or(sum, |here| chain(sum, at, here)));
+            self.sums[in_memory(part)] = sum.filter(|_| end == part_end).unwrap_or(UNKNOWN);
+            (self.partial, at) = (sum.map(|sum| (end, sum)), end);
+        }
+    }
+}
+
 /// The list of an image's sums.
 pub(crate) fn list_sums(image: &File, path: &Path, size_bytes: u64) -> Result<Vec<u64>, Failure> {
     let part_bytes = part_bytes(size_bytes);
@@ -75,10 +133,14 @@ fn add(sums: &mut [u64], part_bytes: u64, mut offset: u64, mut data: &[u8]) {
         let left_bytes = part_bytes - offset % part_bytes;
         let (here, rest) = data.split_at(data.len().min(in_memory(left_bytes)));
         let sum = &mut sums[in_memory(offset / part_bytes)];
-        let before = XxHash3_64::oneshot_with_seed(*sum, &offset.to_le_bytes());
-        *sum = XxHash3_64::oneshot_with_seed(before, here);
+        *sum = chain(*sum, offset, here);
         (offset, data) = (offset + here.len() as u64, rest);
     }
+}
+
+/// Continues the sum of a part with more of its content.
+fn chain(sum: u64, offset: u64, data: &[u8]) -> u64 {
+    XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot_with_seed(sum, &offset.to_le_bytes()), data)
 }
 
 #[cfg(test)]
@@ -115,6 +177,29 @@ mod tests {
             let found: Vec<_> = (0..SIZE / 4096).map(|block| block * 4096).filter(differs).collect();
             assert_eq!(found, expected, "{content:?}");
         }
+    }
+
+    #[test]
+    fn a_sender_knows_the_sums_of_parts_that_it_sent_whole() {
+        let (size_bytes, ones) = (4 << 30, &[1; 16384][..]);
+        let mut sent = SentSums::default();
+        for record in [
+            Record::Start { round: 0, size_bytes },
+            Record::Data { offset: 0, data: ones },
+            Record::Hole { offset: 16384, bytes: 4096 },
+            Record::Data { offset: 20480, data: ones },
+            Record::Hole { offset: 36864, bytes: MIB },
+            // Only some blocks of the first and of the fifth part.
+            Record::Data { offset: 4096, data: &ones[4096..] },
+            Record::Data { offset: 65536, data: &ones[4096..] },
+        ] {
+            sent.note(record);
+        }
+        let mut expected = [0; 4];
+        add(&mut expected, 16384, 20480, ones);
+        assert_eq!(sent.list()[..7], [16384, UNKNOWN, expected[1], expected[2], 0, UNKNOWN, 0]);
+        sent.note(Record::Start { round: 1, size_bytes: 2 * size_bytes });
+        assert!(sent.sums.iter().all(|sum| *sum == UNKNOWN), "the parts have another size now");
     }
 
     #[test]

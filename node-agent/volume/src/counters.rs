@@ -1,0 +1,67 @@
+//! A block device's own count of the sectors written to it (the kernel's block/stat.rst). Tracking is audited against it.
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::{Add, Sub};
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{major, minor};
+
+/// Numbers of 512-byte sectors. They are signed, because they are also used for differences.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Sectors {
+    /// Sectors of writes and of write-zeroes requests.
+    pub written: i64,
+    /// Sectors of discards.
+    pub discarded: i64,
+}
+
+/// One reading of a device's counters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Reading {
+    pub(crate) sectors: Sectors,
+    /// Whether no request was in flight.
+    pub(crate) is_idle: bool,
+}
+
+/// The open `stat` file of a device.
+#[derive(Debug)]
+pub(crate) struct Counters(File);
+
+impl Counters {
+    /// Opens the counters, and switches them on if a udev rule has switched them off.
+    pub(crate) fn open(device: u64) -> io::Result<Self> {
+        let dir = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+        let switch = format!("{dir}/queue/iostats");
+        if fs::read_to_string(&switch)?.trim() != "1" {
+            fs::write(&switch, "1")?;
+        }
+        File::open(format!("{dir}/stat")).map(Self)
+    }
+
+    pub(crate) fn read(&self) -> io::Result<Reading> {
+        let mut bytes = [0; 512];
+        let length = self.0.read_at(&mut bytes, 0)?;
+        let text = String::from_utf8_lossy(&bytes[..length]);
+        parse(&text).ok_or_else(|| io::Error::other(format!("unexpected device statistics {text:?}")))
+    }
+}
+
+fn parse(stat: &str) -> Option<Reading> {
+    let field = |index: usize| stat.split_ascii_whitespace().nth(index)?.parse::<i64>().ok();
+    Some(Reading { sectors: Sectors { written: field(6)?, discarded: field(13)? }, is_idle: field(8)? == 0 })
+}
+
+impl Add for Sectors {
+    type Output = Self;
+    fn add(self, other: Self) -> Self {
+        Self { written: self.written + other.written, discarded: self.discarded + other.discarded }
+    }
+}
+
+impl Sub for Sectors {
+    type Output = Self;
+    fn sub(self, other: Self) -> Self {
+        Self { written: self.written - other.written, discarded: self.discarded - other.discarded }
+    }
+}

@@ -1,0 +1,142 @@
+//! The kernel really drops trace records here, and the copy must still be exact.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use rustix::fs::{FallocateFlags, fallocate};
+use tempfile::TempDir;
+
+use super::*;
+use crate::{Target, create, freeze, mount, thaw, unmount};
+
+const MIB: u64 = 1 << 20;
+
+/// A mounted volume with a file of 16 MiB, of which the first round has been sent.
+struct Copying {
+    place: TempDir,
+    source: Source,
+    target: Target,
+    file: Option<File>,
+    gaps: mpsc::Receiver<TrackingGap>,
+}
+
+impl Copying {
+    fn start(buffer_kib: u32) -> Self {
+        let place = tempfile::tempdir().unwrap();
+        let [image, copy, dir] = ["image", "copy", "dir"].map(|name| place.path().join(name));
+        create(&image, 64 * MIB).unwrap();
+        fs::create_dir(&dir).unwrap();
+        mount(&image, &dir).unwrap();
+        fs::write(dir.join("file"), vec![1; 16 << 20]).unwrap();
+        let file = File::options().write(true).open(dir.join("file")).ok();
+        let (tell, gaps) = mpsc::channel();
+        let source = Source::open_with_buffer(&image, &dir, buffer_kib).unwrap();
+        let source = source.on_gap(move |gap| tell.send(gap).unwrap());
+        let target = Target::open(&copy, 1 << 30).unwrap();
+        let mut copying = Self { place, source, target, file, gaps };
+        copying.source.pending().unwrap();
+        let mut stream = Vec::new();
+        copying.source.send_while(&mut stream, &|| true).unwrap();
+        copying.target.apply(&stream[..]).unwrap();
+        copying
+    }
+
+    /// Overwrites every other block of the file's beginning, with one request each.
+    fn overwrite(&self, blocks: u64) {
+        let file = self.file.as_ref().unwrap();
+        (0..blocks).for_each(|at| file.write_all_at(&[2; 4096], at * 8192).unwrap());
+        file.sync_all().unwrap();
+    }
+
+    /// Frees 4 MiB of the file, and waits until the device has discarded them.
+    fn discard(&self) {
+        let discarded = || self.source.tracker.counters().unwrap().sectors.discarded;
+        let (file, before) = (self.file.as_ref().unwrap(), discarded());
+        fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 8 * MIB, 4 * MIB).unwrap();
+        file.sync_all().unwrap();
+        let is_done = |_: &u32| {
+            std::thread::sleep(Duration::from_millis(5));
+            discarded() >= before + 8192
+        };
+        (0..10_000).find(is_done).expect("ext4 discards freed blocks");
+    }
+
+    /// Sends the rest, and checks that the copy is exact. Returns how much data that took, and the gaps.
+    fn finish(&mut self) -> (u64, Vec<TrackingGap>) {
+        let frozen = freeze(&self.source.dir).unwrap();
+        let mut stream = Vec::new();
+        let sent = self.source.send_rest(&mut stream, &frozen).unwrap();
+        self.target.apply(&stream[..]).unwrap();
+        self.target.finish().unwrap();
+        let [image, copy] = ["image", "copy"].map(|name| fs::read(self.place.path().join(name)).unwrap());
+        assert!(image == copy, "the copy differs");
+        (sent.data_bytes, self.gaps.try_iter().collect())
+    }
+}
+
+impl Drop for Copying {
+    fn drop(&mut self) {
+        self.file = None;
+        unmount(&self.source.dir).unwrap();
+    }
+}
+
+#[test]
+fn writes_discards_and_write_zeroes_match_the_counters() {
+    let mut copying = Copying::start(BUFFER_KIB);
+    copying.overwrite(1000);
+    copying.discard();
+    // On a block device this is a write-zeroes request. The end of this volume is unused.
+    let device = LoopDevice::find(&copying.source.path).unwrap().unwrap();
+    let device = File::options().write(true).open(&device.path).unwrap();
+    fallocate(device, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, 63 * MIB, MIB).unwrap();
+    assert_eq!(copying.finish().1, []);
+}
+
+#[test]
+fn a_silently_dropped_write_is_found_at_the_freeze() {
+    let mut copying = Copying::start(BUFFER_KIB);
+    copying.source.tracker.without_recording(|| copying.overwrite(1));
+    let (sent_bytes, gaps) = copying.finish();
+    assert!(matches!(gaps[..], [gap] if gap.counted.written >= gap.tracked.written + 8), "{gaps:?}");
+    assert!(sent_bytes < MIB, "{sent_bytes} bytes were sent: the checksums saved nothing");
+}
+
+#[test]
+fn a_silently_dropped_discard_is_found() {
+    let mut copying = Copying::start(BUFFER_KIB);
+    copying.source.tracker.without_recording(|| copying.discard());
+    let (_, gaps) = copying.finish();
+    assert!(matches!(gaps[..], [gap] if gap.counted.discarded > gap.tracked.discarded), "{gaps:?}");
+}
+
+/// The smallest ring buffer holds some 150 records.
+#[test]
+fn an_overrun_is_repaired_before_the_freeze() {
+    let mut copying = Copying::start(4);
+    copying.source.tracker.without_draining(|| copying.overwrite(1000));
+    let pending = copying.source.pending().unwrap();
+    assert!((1000 * 4096..8 * MIB).contains(&pending), "{pending} bytes are pending");
+    assert_eq!(copying.gaps.try_iter().count(), 1);
+    assert_eq!(copying.finish().1, [], "the audit starts afresh after a gap");
+}
+
+#[test]
+fn a_volume_that_is_thawed_during_the_last_round_is_an_error() {
+    struct Thawing(PathBuf);
+    impl Write for Thawing {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            thaw(&self.0).unwrap();
+            File::create(self.0.join("late"))?.sync_all().map(|()| bytes.len())
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let mut copying = Copying::start(BUFFER_KIB);
+    let dir = copying.source.dir.clone();
+    let sent = copying.source.send_rest(&mut Thawing(dir.clone()), &freeze(&dir).unwrap());
+    assert!(matches!(sent, Err(SendError::Written { .. })), "{sent:?}");
+}

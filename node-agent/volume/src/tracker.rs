@@ -1,0 +1,259 @@
+//! Tracks which blocks of a device are written, and audits that against the device's counters.
+//!
+//! ```text
+//! request completes -> trace record -> device counter -> the writer is woken        (the kernel's order)
+//!                           |                |
+//!                           '--> blocks, and sectors tracked  ==?  sectors counted
+//! ```
+//!
+//! The trace isn't trusted. Because a request is traced before it is counted, a trace that is drained *after* the counters were
+//! read has at least as many sectors as they show. If it has fewer, records were lost. While the device is busy, newer records
+//! can hide such a loss for a moment. While its file system is frozen nothing is written, so the numbers must be equal, and
+//! equality proves that every write was seen.
+//!
+//! ext4 goes on discarding free blocks while it is frozen. Discards must match exactly whenever the device is idle; otherwise
+//! all that were counted before the drain must be tracked.
+
+use std::fmt;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use thiserror::Error;
+
+use crate::blocks::Blocks;
+use crate::counters::{Counters, Reading, Sectors};
+use crate::trace::{SECTOR_BYTES, Trace};
+
+/// The ring buffer of each CPU. It holds about 9,000 records.
+pub(crate) const BUFFER_KIB: u32 = 512;
+
+/// How often the trace is drained in the background, because a round may take minutes.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often an audit is tried, and the pause in between. A record is invisible for a moment if it was written by an interrupt
+/// that came while another record was being written.
+const AUDIT_ATTEMPTS: usize = 3;
+const AUDIT_PAUSE: Duration = Duration::from_millis(1);
+
+/// How often to look for a moment in which no request completes. An attempt takes some microseconds.
+const BASELINE_ATTEMPTS: usize = 1000;
+
+/// The writes to a device can't be tracked.
+#[derive(Debug, Error)]
+pub enum TrackError {
+    /// The trace instance can't be created or read.
+    #[error("trace block:block_rq_complete; this needs CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING")]
+    Trace(#[source] io::Error),
+    /// The device's statistics can't be read.
+    #[error("read the I/O counters of the volume's loop device")]
+    Counters(#[source] io::Error),
+    /// The thread can't be started.
+    #[error("start the thread that tracks a volume's writes")]
+    Thread(#[source] io::Error),
+}
+
+/// A failed audit: the trace and the device disagree on how much was written since the last failed audit, or since the start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TrackingGap {
+    /// What the trace has reported.
+    pub tracked: Sectors,
+    /// What the device has counted.
+    pub counted: Sectors,
+}
+
+/// Whether the file system on the device can be written to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Live,
+    Frozen,
+}
+
+/// What has changed on a device.
+#[derive(Debug)]
+pub(crate) struct Changes {
+    pub(crate) blocks: Blocks,
+    /// If this is set, any other block may have changed, too.
+    pub(crate) gap: Option<TrackingGap>,
+    /// The device's counters. `blocks` covers at least the requests that they include.
+    pub(crate) counters: Sectors,
+}
+
+/// Tracks a device until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Tracker(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    trace: Trace,
+    counters: Counters,
+    blocks: Blocks,
+    /// The device's counters when `tracked` was zero.
+    baseline: Sectors,
+    tracked: Sectors,
+}
+
+/// The sectors since the baseline: as counted before a drain, as tracked by it, and as counted after it.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    before: Sectors,
+    tracked: Sectors,
+    after: Reading,
+}
+
+impl Tracker {
+    /// Starts tracking a device. Whatever is written after this call is reported.
+    pub(crate) fn start(device: u64, buffer_kib: u32) -> Result<Self, TrackError> {
+        let counters = Counters::open(device).map_err(TrackError::Counters)?;
+        let trace = Trace::start(device, buffer_kib).map_err(TrackError::Trace)?;
+        let (blocks, baseline, tracked) = Default::default();
+        let mut state = State { trace, counters, blocks, baseline, tracked };
+        state.reset_baseline()?;
+        let state = Arc::new(Mutex::new(state));
+        let (thread, shared) = (thread::Builder::new().name("volume-tracker".to_owned()), state.clone());
+        thread.spawn(move || keep_draining(&shared)).map_err(TrackError::Thread)?;
+        Ok(Self(state))
+    }
+
+    /// Returns what has changed since the last call, and audits it.
+    pub(crate) fn take(&self, activity: Activity) -> Result<Changes, TrackError> {
+        let mut state = lock(&self.0);
+        let (sample, baseline) = (state.audit(activity)?, state.baseline);
+        let gap = sample.gap(activity);
+        if gap.is_some() {
+            state.reset_baseline()?;
+        }
+        Ok(Changes { blocks: std::mem::take(&mut state.blocks), gap, counters: baseline + sample.before })
+    }
+
+    /// Reads the device's counters.
+    pub(crate) fn counters(&self) -> Result<Reading, TrackError> {
+        lock(&self.0).counters.read().map_err(TrackError::Counters)
+    }
+}
+
+/// The background thread. It outlives the [`Tracker`], so that a frozen task never waits for the trace to be torn down.
+fn keep_draining(state: &Arc<Mutex<State>>) {
+    while Arc::strong_count(state) > 1 {
+        // The next `take` reports a lasting error, and its audit finds whatever was lost.
+        let _ = lock(state).drain();
+        thread::sleep(DRAIN_INTERVAL);
+    }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl State {
+    fn drain(&mut self) -> Result<(), TrackError> {
+        let Self { trace, blocks, tracked, .. } = self;
+        let drained = trace.drain(|request| {
+            let sum = if request.is_discard { &mut tracked.discarded } else { &mut tracked.written };
+            *sum += (request.sectors.end - request.sectors.start).cast_signed();
+            blocks.insert(request.sectors.start * SECTOR_BYTES..request.sectors.end * SECTOR_BYTES);
+        });
+        drained.map_err(TrackError::Trace)
+    }
+
+    fn sample(&mut self) -> Result<Sample, TrackError> {
+        let before = self.counters.read().map_err(TrackError::Counters)?.sectors - self.baseline;
+        self.drain()?;
+        let after = self.counters.read().map_err(TrackError::Counters)?;
+        let after = Reading { sectors: after.sectors - self.baseline, ..after };
+        Ok(Sample { before, tracked: self.tracked, after })
+    }
+
+    /// Returns the first sample without a gap, or else the last one.
+    fn audit(&mut self, activity: Activity) -> Result<Sample, TrackError> {
+        let mut sample = self.sample()?;
+        for _ in 1..AUDIT_ATTEMPTS {
+            if sample.gap(activity).is_none() {
+                break;
+            }
+            thread::sleep(AUDIT_PAUSE);
+            sample = self.sample()?;
+        }
+        Ok(sample)
+    }
+
+    /// Starts counting from zero, at a moment when no request completes. Without such a moment the baseline is too low. That
+    /// fails a later audit needlessly, but can't hide a loss.
+    fn reset_baseline(&mut self) -> Result<(), TrackError> {
+        let mut sample = self.sample()?;
+        for _ in 1..BASELINE_ATTEMPTS {
+            if sample.before == sample.after.sectors {
+                break;
+            }
+            sample = self.sample()?;
+        }
+        (self.baseline, self.tracked) = (self.baseline + sample.before, Sectors::default());
+        Ok(())
+    }
+}
+
+impl Sample {
+    fn gap(&self, activity: Activity) -> Option<TrackingGap> {
+        let Self { before, tracked, after } = *self;
+        let is_behind = tracked.written < before.written || tracked.discarded < before.discarded;
+        let is_ahead = after.is_idle && tracked.discarded > after.sectors.discarded;
+        let is_exact = before.written == tracked.written && tracked.written == after.sectors.written;
+        let has_gap = is_behind || is_ahead || (activity == Activity::Frozen && !is_exact);
+        has_gap.then_some(TrackingGap { tracked, counted: after.sectors })
+    }
+}
+
+impl fmt::Display for TrackingGap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { tracked, counted } = self;
+        write!(
+            f,
+            "the device counted {} written and {} discarded sectors, but {} and {} were tracked",
+            counted.written, counted.discarded, tracked.written, tracked.discarded
+        )
+    }
+}
+
+#[cfg(test)]
+impl Tracker {
+    /// Runs `action` while nobody drains the trace, so that a small buffer overruns.
+    pub(crate) fn without_draining(&self, action: impl FnOnce()) {
+        let _state = lock(&self.0);
+        action();
+    }
+
+    /// Runs `action` while the kernel records nothing, and gives no notice of that.
+    pub(crate) fn without_recording(&self, action: impl FnOnce()) {
+        lock(&self.0).trace.set_recording(false);
+        action();
+        lock(&self.0).trace.set_recording(true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Activity::{Frozen, Live};
+    use super::*;
+
+    #[test]
+    fn audits_pass_only_if_everything_counted_was_tracked() {
+        let sectors = |(written, discarded)| Sectors { written, discarded };
+        for (activity, before, tracked, after, is_idle, passes, why) in [
+            (Frozen, (80, 16), (80, 16), (80, 16), true, true, "equal"),
+            (Frozen, (80, 16), (72, 16), (80, 16), true, false, "a write was lost"),
+            (Frozen, (80, 16), (80, 8), (80, 16), true, false, "a discard was lost"),
+            (Frozen, (80, 16), (88, 8), (80, 16), true, false, "only the totals are equal"),
+            (Frozen, (0, 0), (80, 0), (0, 0), true, false, "the counters are off"),
+            (Frozen, (80, 16), (80, 24), (80, 16), true, false, "more discards than counted"),
+            (Frozen, (80, 16), (80, 24), (80, 32), false, true, "ext4 is discarding"),
+            (Frozen, (80, 16), (80, 16), (88, 16), true, false, "somebody writes"),
+            (Live, (80, 16), (88, 16), (96, 16), false, true, "busy"),
+            (Live, (80, 16), (72, 16), (96, 16), false, false, "busy, and a write was lost"),
+        ] {
+            let after = Reading { sectors: sectors(after), is_idle };
+            let sample = Sample { before: sectors(before), tracked: sectors(tracked), after };
+            assert_eq!(sample.gap(activity).is_none(), passes, "{why}");
+        }
+    }
+}
