@@ -9,12 +9,15 @@ use agent_core::Event;
 use anyhow::{Context as _, Result};
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
-use std::sync::Arc;
+use dray_proto::v1::NodeWarning;
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 /// How many messages may wait for the node task.
 const MESSAGES: usize = 256;
+/// How many warnings may wait for a leader. Further ones are only logged.
+const WARNINGS_MAX: usize = 100;
 
 /// What the node task can be told.
 #[derive(Debug)]
@@ -55,6 +58,8 @@ pub(crate) struct Incoming {
 pub(crate) struct NodeHandle {
     assignment: watch::Receiver<Arc<Assignment>>,
     messages: mpsc::Sender<Message>,
+    /// The warnings that the leader hasn't been sent yet.
+    warnings: Arc<Mutex<Vec<NodeWarning>>>,
 }
 
 /// The node task's ends of the channels that all handles share.
@@ -69,7 +74,8 @@ impl NodeHandle {
     pub(crate) fn new() -> (NodeHandle, NodeEnds) {
         let (assignment, assigned) = watch::channel(Arc::default());
         let (sender, messages) = mpsc::channel(MESSAGES);
-        (NodeHandle { assignment: assigned, messages: sender }, NodeEnds { assignment, messages })
+        let handle = NodeHandle { assignment: assigned, messages: sender, warnings: Arc::default() };
+        (handle, NodeEnds { assignment, messages })
     }
 
     /// The assignment that the node task has accepted last.
@@ -89,6 +95,20 @@ impl NodeHandle {
         let assignment = self.assignment.borrow();
         let task = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch);
         task.cloned().with_context(|| format!("{id} is no longer assigned"))
+    }
+
+    /// Logs a warning, and has the leader record it as an event of this node. `reason` is one word in CamelCase.
+    pub(crate) fn warn(&self, reason: &str, message: String) {
+        tracing::warn!(reason, "{message}");
+        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        if warnings.len() < WARNINGS_MAX {
+            warnings.push(NodeWarning { reason: reason.to_owned(), message });
+        }
+    }
+
+    /// Returns the warnings since the last call.
+    pub(crate) fn take_warnings(&self) -> Vec<NodeWarning> {
+        std::mem::take(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Tells the node task something.

@@ -136,36 +136,39 @@ impl Session {
         self.news.copied_volumes.mark_changed();
         loop {
             tokio::select! {
-                // Nothing is lost when another arm is faster: the next message and each change are still there when
-                // they are asked for again, and a tick that was missed comes at once.
-                received = self.incoming.message() => match received? {
-                    Some(SchedulerMessage { message: Some(message) }) => self.take_in(message).await?,
-                    Some(SchedulerMessage { message: None }) => {}
-                    None => return Ok(()),
-                },
-                _ = beat.tick() => self.beat().await?,
-                _ = look.tick() => self.report_progress().await?,
-                changed = self.news.reports.changed() => {
-                    changed?;
-                    self.report().await?;
-                }
-                changed = self.news.images.changed() => {
-                    changed?;
-                    self.report_images().await?;
-                }
-                changed = self.news.checkpoints.changed() => {
-                    changed?;
-                    self.report_kept().await?;
-                }
-                changed = self.news.discarded_volumes.changed() => {
-                    changed?;
-                    self.report_volumes().await?;
-                }
-                changed = self.news.copied_volumes.changed() => {
-                    changed?;
-                    self.report_copies().await?;
-                }
+                           // Nothing is lost when another arm is faster: the next message and each change are still there when
+                           // they are asked for again, and a tick that was missed comes at once.
+                           received = self.incoming.message() => match received? {
+                               Some(SchedulerMessage { message: Some(message) }) => self.take_in(message).await?,
+                               Some(SchedulerMessage { message: None }) => {}
+                               None => return Ok(()),
+                           },
+                           _ = beat.tick() => self.beat().await?,
+                           _ = look.tick() => {
+            self.report_progress().await?;
+            self.report_warnings().await?;
             }
+                           changed = self.news.reports.changed() => {
+                               changed?;
+                               self.report().await?;
+                           }
+                           changed = self.news.images.changed() => {
+                               changed?;
+                               self.report_images().await?;
+                           }
+                           changed = self.news.checkpoints.changed() => {
+                               changed?;
+                               self.report_kept().await?;
+                           }
+                           changed = self.news.discarded_volumes.changed() => {
+                               changed?;
+                               self.report_volumes().await?;
+                           }
+                           changed = self.news.copied_volumes.changed() => {
+                               changed?;
+                               self.report_copies().await?;
+                           }
+                       }
         }
     }
 
@@ -288,6 +291,14 @@ impl Session {
         }
         self.sent_copies = now;
         Ok(())
+    }
+
+    async fn report_warnings(&self) -> Result<()> {
+        let warnings = self.agent.node.take_warnings();
+        if warnings.is_empty() {
+            return Ok(());
+        }
+        self.send(ToScheduler::Report(Report { warnings, ..Report::default() })).await
     }
 
     /// Reports how far the moves have come, if there are any.

@@ -213,7 +213,7 @@ impl Sending<'_> {
             connections: self.connections(),
             stream: self.stream.clone(),
             memory: engine(self.order.terms).map(|engine| Memory::new(track(engine), outbox.clone())),
-            trees: Trees::open(&self.source.machine, self.id, &self.subject, outbox)?,
+            trees: Trees::open(self.source, self.id, &self.subject, outbox)?,
             throttle: throttle.clone(),
             converge: Converge::new(rules, known.bandwidth),
             reporter: Reporter::new(

@@ -4,7 +4,6 @@ use super::subject::Subject;
 use super::volumes::Volumes;
 use crate::clock::unix_us;
 use crate::instance::{log_trees, trees as on_disk};
-use crate::machine::Machine;
 use crate::transfer::{Archive, Outbox};
 use agent_core::converge::Files;
 use anyhow::{Context as _, Result};
@@ -37,11 +36,12 @@ pub(super) struct Trees {
 impl Trees {
     /// Opens all trees of a container. Nothing is sent yet.
     pub(super) fn open(
-        machine: &Machine,
+        sender: &super::Source,
         id: &InstanceId,
         subject: &Subject,
         outbox: &Outbox,
     ) -> Result<Trees> {
+        let machine = &sender.machine;
         let on_disk = on_disk(machine, id)?.into_iter().chain(log_trees(machine, id)?);
         let mut trees: Vec<_> =
             on_disk.map(|(archive, dir)| Ok((archive, Source::open(&dir)?))).collect::<Result<_>>()?;
@@ -55,7 +55,7 @@ impl Trees {
         Ok(Trees {
             containers: subject.all().map(|one| one.container.clone()).collect(),
             trees,
-            volumes: Volumes::open(machine, id)?,
+            volumes: Volumes::open(sender, id)?,
             freezers: subject.all().map(|one| one.spec.freezer.clone()).collect(),
             outbox: outbox.clone(),
             read: Reading::default(),

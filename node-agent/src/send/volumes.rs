@@ -6,7 +6,6 @@
 //! ```
 
 use crate::instance::volumes;
-use crate::machine::Machine;
 use crate::transfer::{Archive, Outbox};
 use anyhow::{Context as _, Result};
 use container_volume::{Frozen, Source, freeze};
@@ -27,11 +26,10 @@ struct Volume {
 
 impl Volumes {
     /// Begins to listen for writes to the volumes. Nothing is sent yet.
-    pub(super) fn open(machine: &Machine, id: &InstanceId) -> Result<Volumes> {
-        let images = volumes(machine, id)?.into_iter().filter(|(_, home)| home.image().exists());
+    pub(super) fn open(sender: &super::Source, id: &InstanceId) -> Result<Volumes> {
+        let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, home)| home.image().exists());
         let open = |(name, home): (String, crate::instance::Home)| {
-            let source = Source::open(&home.image(), &home.files())
-                .with_context(|| format!("listen to volume {name}"))?;
+            let source = home.track(&sender.node).with_context(|| format!("track volume {name}"))?;
             Ok(Volume { archive: Archive::Blocks(name), source, files: home.files() })
         };
         Ok(Volumes(images.map(open).collect::<Result<_>>()?))

@@ -6,7 +6,7 @@ use crate::instance::volume_home;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use container_volume::{Source, Target, is_volume, send_at_rest, sync_parent};
+use container_volume::{Target, is_volume, send_at_rest, sync_parent};
 use dray_model::VolumeDir;
 use dray_proto::v1::store_volume_request::Message;
 use dray_proto::v1::{StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, VolumeChunk};
@@ -56,7 +56,7 @@ fn send(volumes: &Volumes, dir: &VolumeDir, to: &Answers) -> Result<()> {
         ensure!(home.is_mounted() && !to.is_closed(), "its task has left this node; repeat the command");
         std::thread::sleep(LOOK_PAUSE);
     }
-    let mut source = Source::open(&home.image(), &home.files())?;
+    let mut source = home.track(&volumes.node)?;
     source.skip(&[])?;
     send_state(&mut source, &home.files(), &|| !to.is_closed(), &mut out)
 }

@@ -11,7 +11,6 @@ use super::state::{Rounds, is_moving, send_state};
 use crate::instance::volume_home;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, bail, ensure};
-use container_volume::Source;
 use dray_model::assignment::{Assignment, VolumeDuty};
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::connect::Whom;
@@ -156,7 +155,7 @@ struct Sending {
 impl Sending {
     fn run(mut self, machine: &Machine) -> Result<()> {
         let home = volume_home(machine, &self.dir);
-        let mut source = Source::open(&home.image(), &home.files())?;
+        let mut source = home.track(&self.volumes.node)?;
         let Answer::Sums(copy) = self.hear()? else { bail!("the copy's node didn't say what it has") };
         source.skip(&copy.sums)?;
         loop {

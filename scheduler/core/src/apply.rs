@@ -144,6 +144,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             Ok(Reply::Done)
         }
         Op::LabelNode { node, changes } => nodes::label(state, node, changes),
+        Op::RecordWarnings { node, session, warnings } => nodes::warn(state, node, *session, warnings),
         Op::NoteSilence { node, session, silent } => nodes::note_silence(state, node, *session, *silent),
         Op::SettleDrain { node, blocked } => nodes::settle_drain(state, node, blocked),
         Op::Cordon { node } => nodes::cordon(state, node),

@@ -312,6 +312,15 @@ pub enum Op {
         /// The session that fell silent.
         session: u64,
     },
+    /// Records warnings of a node's agent as events of that node.
+    RecordWarnings {
+        /// The node.
+        node: NodeName,
+        /// The session in which the agent sent them.
+        session: u64,
+        /// The reason and the message of each warning.
+        warnings: Vec<(String, String)>,
+    },
     /// Notes that the leader misses a node's heartbeats, or hears them again.
     NoteSilence {
         /// The node.

@@ -24,6 +24,9 @@ const MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// How much is kept of why a move or a checkpoint has failed. The end of CRIU's log is part of that.
 const FAILURE_BYTES_MAX: usize = 16 << 10;
 const DIGEST_BYTES_MAX: usize = 256;
+const REASON_BYTES_MAX: usize = 64;
+/// How many warnings may wait. Further ones are only in the agent's log.
+const WARNINGS_MAX: usize = 100;
 
 /// Reports that are not in the log yet.
 #[derive(Debug, Default)]
@@ -36,6 +39,7 @@ pub(super) struct Waiting {
     discarded_volumes: Vec<VolumeDir>,
     copies: Vec<CopyReport>,
     urgent: bool,
+    warnings: Vec<(String, String)>,
     bytes: usize,
 }
 
@@ -70,6 +74,8 @@ impl Waiting {
         self.urgent |= migrations.iter().any(|report| holds_up_a_task(&report.milestone));
         self.urgent |= checkpoints.iter().any(|report| may_hold_up_a_task(&report.news));
         self.bytes = bytes;
+        self.warnings.extend(report.warnings.into_iter().map(|warning| (warning.reason, warning.message)));
+        self.warnings.truncate(WARNINGS_MAX);
         self.tasks.extend(tasks);
         self.migrations.extend(migrations);
         self.images.extend(images);
@@ -82,10 +88,17 @@ impl Waiting {
 
     /// Takes everything as one command, if it may go now.
     pub(super) fn take(&mut self, node: &NodeName, session: u64, under_way: bool) -> Option<Op> {
-        if self.is_empty() || (under_way && !self.urgent) {
+        if under_way && !self.urgent {
             return None;
         }
-        let waiting = std::mem::take(self);
+        // Warnings have a command of their own, and go last: a frozen task may be waiting for the rest.
+        let warnings = std::mem::take(&mut self.warnings);
+        if self.is_empty() {
+            self.bytes = 0;
+            let node = node.clone();
+            return (!warnings.is_empty()).then_some(Op::RecordWarnings { node, session, warnings });
+        }
+        let waiting = std::mem::replace(self, Waiting { warnings, ..Waiting::default() });
         Some(Op::Report {
             node: node.clone(),
             session,
@@ -115,6 +128,10 @@ fn shorten_texts(report: &mut wire::Report) {
     use wire::checkpoint_report::News;
     report.tasks.iter_mut().for_each(|task| shorten(&mut task.message, MESSAGE_BYTES_MAX));
     report.migrations.iter_mut().for_each(|migration| shorten(&mut migration.failure, FAILURE_BYTES_MAX));
+    for warning in &mut report.warnings {
+        shorten(&mut warning.reason, REASON_BYTES_MAX);
+        shorten(&mut warning.message, MESSAGE_BYTES_MAX);
+    }
     for news in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.news.as_mut()) {
         match news {
             News::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
@@ -213,6 +230,18 @@ mod tests {
         waiting.add(failed(&failure)).unwrap();
         assert!((0..2000).any(|_| waiting.add(failed(&failure)).is_err()));
         assert_eq!(waiting.migrations[0].milestone, Milestone::Failed { failure });
+    }
+
+    #[test]
+    fn warnings_follow_the_report_and_are_bounded() {
+        let (node, mut waiting) = ("node-1".parse().unwrap(), Waiting::default());
+        let warnings = vec![wire::NodeWarning { reason: "Gap".into(), message: "found".into() }; 1000];
+        waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
+        assert!(matches!(waiting.take(&node, 7, true), Some(Op::Report { .. })));
+        assert_eq!(waiting.take(&node, 7, true), None);
+        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else { panic!("lost") };
+        assert_eq!(warnings.len(), WARNINGS_MAX);
+        assert_eq!(waiting.take(&node, 7, false), None);
     }
 
     #[test]

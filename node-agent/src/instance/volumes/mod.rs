@@ -10,6 +10,7 @@
 
 pub(crate) mod fill;
 
+use crate::handle::NodeHandle;
 use crate::machine::{Machine, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_runtime::{Mount, bind_own, remove_tree};
@@ -63,6 +64,15 @@ impl Home {
     /// Whether the file system is mounted: then its task is here.
     pub(crate) fn is_mounted(&self) -> bool {
         volume::usage(&self.image(), &self.files()).is_ok()
+    }
+
+    /// Starts tracking the writes to the mounted volume, in order to copy it. A gap in the tracking becomes an event of the node.
+    pub(crate) fn track(&self, node: &NodeHandle) -> Result<volume::Source> {
+        let (node, name) = (node.clone(), self.dir.file_name().unwrap_or_default().display().to_string());
+        Ok(volume::Source::open(&self.image(), &self.files())?.on_gap(move |gap| {
+            let message = format!("volume {name} is compared by checksums, which is slow: {gap}");
+            node.warn("VolumeTrackingGap", message);
+        }))
     }
 
     /// Mounts the file system.

@@ -164,6 +164,19 @@ fn mark_unknown(state: &mut State, name: &NodeName) {
     }
 }
 
+pub(super) fn warn(
+    state: &mut State,
+    name: &NodeName,
+    session: u64,
+    warnings: &[(String, String)],
+) -> Result<Reply, Refusal> {
+    check_session(state, name, session)?;
+    for (reason, message) in warnings {
+        state.event(Severity::Warning, format!("node/{name}"), reason, message.clone());
+    }
+    Ok(Reply::Done)
+}
+
 pub(super) fn note_silence(
     state: &mut State,
     name: &NodeName,

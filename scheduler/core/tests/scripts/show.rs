@@ -62,10 +62,8 @@ fn op(op: &Op) -> String {
         Op::ReserveMigration { id, .. } => format!("reserve {id}"),
         Op::ForceMigration { id } => format!("force {id}"),
         Op::AbortMigration { id, failure } => format!("abort {id}: {failure}"),
-        Op::CreateCheckpoint { task, base, .. } => {
-            let base = base.as_ref().map(|base| format!(" on top of {base}")).unwrap_or_default();
-            format!("checkpoint {task}{base}")
-        }
+        Op::CreateCheckpoint { task, base: None, .. } => format!("checkpoint {task}"),
+        Op::CreateCheckpoint { task, base: Some(base), .. } => format!("checkpoint {task} on top of {base}"),
         Op::DeleteCheckpoint { name } => format!("delete checkpoint {name}"),
         Op::RemoveNode { node } => format!("remove {node}"),
         Op::FailCheckpoint { name, failure } => format!("fail checkpoint {name}: {failure}"),
