@@ -92,6 +92,17 @@ struct TermsArgs {
     /// How many bytes per second to send at most while the task runs: 50Mi
     #[arg(long, value_name = "BYTES", value_parser = some_bandwidth)]
     bandwidth: Option<MemoryBytes>,
+    /// What to compare between the nodes before the migration commits
+    #[arg(long, value_enum)]
+    verify: Option<Verification>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Verification {
+    /// The kernel's state of the processes
+    State,
+    /// Also checksums of all memory, files and volumes; the task is frozen while both nodes read them
+    Contents,
 }
 
 /// Reads a time of at least 1 ms. In a request, zero means that the workload's own setting counts.
@@ -144,12 +155,17 @@ impl TermsArgs {
             OnTimeout::Force => wire::OnTimeout::Force,
             OnTimeout::Postcopy => wire::OnTimeout::PostCopy,
         });
+        let verify = self.verify.map_or(wire::Verification::Unspecified, |what| match what {
+            Verification::State => wire::Verification::State,
+            Verification::Contents => wire::Verification::Contents,
+        });
         MigrationPolicy {
             mode: mode.into(),
             timeout_ms: millis(self.copy_timeout),
             downtime_budget_ms: millis(self.downtime_budget),
             on_timeout: on_timeout.into(),
             bandwidth_bytes_per_s: self.bandwidth.unwrap_or_default().0,
+            verify: verify.into(),
         }
     }
 }

@@ -333,6 +333,15 @@ struct MigrationPolicy {
     on_timeout: spec::OnTimeout,
     #[serde(skip_serializing_if = "Option::is_none")]
     bandwidth: Option<MemoryBytes>,
+    #[serde(with = "Verification", skip_serializing_if = "dray_model::is_default")]
+    verify: spec::Verification,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "spec::Verification", rename_all = "lowercase")]
+enum Verification {
+    State,
+    Contents,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -594,6 +603,7 @@ mod tests {
                 timeout: Duration::from_secs(60),
                 on_timeout: spec::OnTimeout::PostCopy,
                 bandwidth: Some(MemoryBytes(50 << 20)),
+                verify: spec::Verification::Contents,
             },
             on_node_loss: Some(spec::NodeLossPolicy::Restore),
             checkpoint: Some(spec::CheckpointPolicy { every: Duration::from_secs(600), keep: 5 }),

@@ -208,6 +208,8 @@ pub(crate) struct TermsView {
     on_timeout: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     bandwidth_bytes_per_second: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    verify: Option<&'static str>,
 }
 
 #[derive(Serialize)]
@@ -273,6 +275,7 @@ impl From<wire::MigrationTerms> for TermsView {
             timeout_ms: terms.timeout_ms,
             on_timeout: word::on_timeout(terms.on_timeout()),
             bandwidth_bytes_per_second: positive(terms.bandwidth_bytes_per_s),
+            verify: (terms.verify() == wire::Verification::Contents).then_some("contents"),
         }
     }
 }

@@ -52,6 +52,9 @@ pub(crate) fn terms(terms: &wire::MigrationTerms) -> String {
     if terms.bandwidth_bytes_per_s > 0 {
         parts.push(format!("at most {}", per_second(terms.bandwidth_bytes_per_s)));
     }
+    if terms.verify() == wire::Verification::Contents {
+        parts.push("contents verified".to_owned());
+    }
     parts.join(", ")
 }
 

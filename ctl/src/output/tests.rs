@@ -156,6 +156,7 @@ fn terms() -> wire::MigrationTerms {
         timeout_ms: 600_000,
         on_timeout: wire::OnTimeout::Cancel.into(),
         bandwidth_bytes_per_s: 200 << 20,
+        verify: wire::Verification::State.into(),
     }
 }
 

@@ -95,6 +95,8 @@ pub struct DumpSpec {
     pub log_level: LogLevel,
     /// What the container shares with the main container of its task. `None` if it is the main container.
     pub shares: Option<Shares>,
+    /// Whether checksums of all memory go with the images. The restore then compares them.
+    pub checksums: bool,
 }
 
 /// What happens to a container whose images are complete.

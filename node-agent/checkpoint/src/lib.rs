@@ -23,6 +23,7 @@
 //! - [`files`]: a directory tree as a stream of checked chunks, and back
 
 pub mod bounded;
+mod checksums;
 pub mod criu;
 pub mod dirty;
 pub mod dump;
@@ -54,6 +55,7 @@ mod vmas;
 mod watches;
 pub mod withhold;
 
+pub use checksums::{Checksums, ContentsDiffer};
 pub use criu::Criu;
 pub use dirty::{Engine, Tracker, read_pages};
 pub use dump::{DumpHooks, DumpSpec, Fate, Outcome, dump};

@@ -73,6 +73,7 @@ fn take_without(
     let state = container.hold().expect("hold");
     let spec = DumpSpec {
         shares: None,
+        checksums: false,
         init: state.init.expect("init").pid,
         freezer: Freezer::at(bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer"),
         images: checkpoint.images(),

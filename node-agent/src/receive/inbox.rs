@@ -8,14 +8,14 @@
 //! Other threads do the writing. Each has a queue of limited length. A thread that fails closes its queue, and the
 //! next item for that queue brings the error out.
 
-use super::Target;
 use super::store::{Storing, Word};
 use super::unpack::{Coming, Files, Taken, take};
+use super::{Target, contents};
 use crate::clock::Clock;
 use crate::failpoint;
 use crate::instance::{trees, volumes};
 use crate::machine::Machine;
-use crate::transfer::{ARCHIVE_ITEMS, Archive, Note, Part, Reader, payload};
+use crate::transfer::{ARCHIVE_ITEMS, Archive, Note, Part, Reader, TreeChecksums, payload};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::sync;
 use container_checkpoint::pages::SealedStore;
@@ -38,6 +38,7 @@ pub(crate) struct Inbox {
     /// The files that wait for their next round.
     files: BTreeMap<Archive, Files>,
     note: Option<Note>,
+    checksums: Option<TreeChecksums>,
     storing: Option<Storing>,
     /// The thread that brings files to the disk.
     flushing: Option<JoinHandle<()>>,
@@ -60,6 +61,7 @@ impl Inbox {
             ending: Vec::new(),
             files: BTreeMap::new(),
             note: None,
+            checksums: None,
             storing: None,
             flushing: None,
         }
@@ -130,6 +132,7 @@ impl Inbox {
             let archive = unpacking.archive.clone();
             match unpacking.end().await? {
                 Taken::Note(note) => self.note = Some(note),
+                Taken::Checksums(list) => self.checksums = Some(list),
                 Taken::Files(files) => drop(self.files.insert(archive, files)),
             }
         }
@@ -160,7 +163,7 @@ impl Inbox {
         self.settle().await?;
         ensure!(self.open.is_empty(), "the source did not end what it began");
         ensure!(self.bytes == sent_bytes, "{} bytes arrived, but {sent_bytes} were sent", self.bytes);
-        let files = std::mem::take(&mut self.files);
+        let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
         if let Some(storing) = self.storing {
             for (container, store) in storing.end().await? {
@@ -168,6 +171,13 @@ impl Inbox {
             }
         }
         clock.lap("receive");
+        if let Some(expected) = self.checksums {
+            let id = self.coming.id.clone();
+            let verify =
+                move |machine: &Machine| contents::verify(machine, &id, &files, &expected).map(|()| files);
+            files = self.target.machine.blocking(verify).await?;
+            clock.lap("checksums");
+        }
         if !self.coming.volumes.is_empty() {
             complete_volumes(&self.target.machine, self.coming.clone(), files).await?;
             clock.lap("volumes");

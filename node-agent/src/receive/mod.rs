@@ -8,6 +8,7 @@
 
 mod arrive;
 mod budget;
+mod contents;
 mod fetch;
 mod inbox;
 mod lane;

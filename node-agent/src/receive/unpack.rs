@@ -7,7 +7,7 @@ use crate::instance::{
     runtime_id, upper_dir, volumes,
 };
 use crate::machine::Machine;
-use crate::transfer::{Archive, Note, Reader};
+use crate::transfer::{Archive, Note, Reader, TreeChecksums};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::criu::image::use_ids;
 use container_checkpoint::files::{Allowed, Purpose, Target as Tree};
@@ -27,11 +27,15 @@ const IDS: u32 = 65_536;
 /// The longest note that a source may send, in bytes. It has some 130 for each of a task's connections with the outside, of which there may be
 /// 32,768.
 const NOTE_BYTES_MAX: u64 = 8 << 20;
+/// The longest list of checksums, in bytes. It takes about 100 for each file, and 30 for each MiB.
+const CHECKSUMS_BYTES_MAX: u64 = 1 << 30;
 
 /// What has come of one round of an archive.
 pub(crate) enum Taken {
     /// The note was read.
     Note(Note),
+    /// The source's checksums were read.
+    Checksums(TreeChecksums),
     /// Files were written. They are kept for the next round.
     Files(Files),
 }
@@ -61,6 +65,10 @@ pub(crate) fn take(
         reader.take(NOTE_BYTES_MAX).read_to_end(&mut note)?;
         return Ok(Taken::Note(serde_json::from_slice(&note).context("understand the source's note")?));
     }
+    if *archive == Archive::Checksums {
+        let list = serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
+        return Ok(Taken::Checksums(list.context("parse the source's checksums")?));
+    }
     Handle::current().block_on(failpoint::reach(&machine.config.name, "target-unpacking"))?;
     let mut files = match files {
         Some(files) => files,
@@ -86,7 +94,7 @@ pub(crate) fn take(
         }
         Archive::Log => ensure_plain(&log_dir(machine, id))?,
         Archive::PreviousLog => ensure_plain(&previous_log_dir(machine, id))?,
-        Archive::Note | Archive::Files | Archive::Blocks(_) | Archive::Of(..) => {}
+        Archive::Note | Archive::Checksums | Archive::Files | Archive::Blocks(_) | Archive::Of(..) => {}
     }
     Ok(Taken::Files(files))
 }
@@ -115,9 +123,12 @@ fn allowed(machine: &Machine, who: Who, id: &Member, archive: &Archive) -> Resul
         Archive::Tmpfs(_) => (Purpose::Data, vec![on_source]),
         // A volume outlives images, and keeps the files of their users. Its mount translates all ids.
         Archive::Blocks(_) => (Purpose::Data, vec![(0, u32::MAX)]),
-        Archive::Note | Archive::Checkpoint | Archive::Log | Archive::PreviousLog | Archive::Of(..) => {
-            (Purpose::Records, vec![(0, 1)])
-        }
+        Archive::Note
+        | Archive::Checksums
+        | Archive::Checkpoint
+        | Archive::Log
+        | Archive::PreviousLog
+        | Archive::Of(..) => (Purpose::Records, vec![(0, 1)]),
     };
     let range = |(first, count): (u32, u32)| first..first.saturating_add(count);
     Ok(Allowed { purpose, owners: owners.into_iter().map(range).collect() })
@@ -136,6 +147,7 @@ fn volume(machine: &Machine, coming: &Coming, name: &str) -> Result<(Home, u64)>
 fn most(machine: &Machine, needs: &Needs, archive: &Archive) -> Result<u64> {
     Ok(match archive {
         Archive::Note => NOTE_BYTES_MAX,
+        Archive::Checksums => CHECKSUMS_BYTES_MAX,
         Archive::Checkpoint => most_bytes(needs.memory_bytes).min(dump_room(machine)?),
         Archive::Tmpfs(_) => most_bytes(needs.memory_bytes),
         Archive::Files | Archive::Log | Archive::PreviousLog | Archive::Blocks(_) | Archive::Of(..) => {
@@ -198,7 +210,7 @@ fn shift_one(path: &Path, from: u32, to: u32) -> Result<Metadata> {
 /// The empty directory into which an archive is written. The restore looks for it there.
 fn root(machine: &Machine, id: &Member, archive: &Archive) -> Result<PathBuf> {
     let dir = match archive {
-        Archive::Note | Archive::Checkpoint => dump_dir(machine, id),
+        Archive::Note | Archive::Checksums | Archive::Checkpoint => dump_dir(machine, id),
         Archive::Files => upper_dir(machine, id),
         // The shim opens its log only when everything has arrived.
         Archive::Log => log_dir(machine, id),

@@ -44,7 +44,7 @@ pub(super) async fn carry(
         .all()
         .map(|one| (Archive::Checkpoint.of(one.member.companion()), one.spec.images.clone()))
         .collect();
-    let outbox = stream.outbox.clone();
+    let (outbox, with_checksums) = (stream.outbox.clone(), subject.spec.checksums);
     let frozen = source
         .machine
         .blocking(move |machine| {
@@ -66,6 +66,9 @@ pub(super) async fn carry(
                 Some(frozen) => frozen,
                 None => trees.finish_volumes()?,
             };
+            if with_checksums {
+                trees.send_checksums(&frozen)?;
+            }
             outbox.put(Item::End)?;
             Ok(frozen)
         })

@@ -407,13 +407,23 @@ impl Thread {
             .map(|found| (found.pid, found.mappings.clone()))
             .collect();
         notes.withholds.set(!carried.is_empty());
-        if let Some(Left { trees, memory, most_bytes }) = left.take() {
+        if let Some(mut left) = left.take() {
+            self.inject_losses(&mut left)?;
+            let Left { trees, memory, most_bytes } = left;
             self.send_memory(notes, memory, last, most_bytes);
             let (dumping, ended) = mpsc::channel();
             notes.dumping.set(Some(dumping));
             *notes.trees.borrow_mut() = Some(self.runtime.spawn_blocking(move || trees.finish(&ended)));
         }
         Ok(carried)
+    }
+
+    /// Lets tests lose data behind the trackers' backs, to show that `verify: contents` notices.
+    fn inject_losses(&self, left: &mut Left) -> Result<()> {
+        let fails =
+            |point| self.runtime.block_on(failpoint::reach(&self.source.machine.config.name, point)).is_err();
+        left.memory.iter_mut().for_each(|memory| memory.loses_page = fails("source-tracking-pages"));
+        if fails("source-tracking-volumes") { left.trees.lose_volume_writes() } else { Ok(()) }
     }
 
     /// Has another thread send the rest of the memory.

@@ -27,11 +27,13 @@ pub(super) struct Memory {
     books: Books,
     outbox: Outbox,
     compared_in: Duration,
+    /// For fault injection: one changed page isn't sent in the last round.
+    pub(super) loses_page: bool,
 }
 
 impl Memory {
     pub(super) fn new(trackers: BTreeMap<u32, Tracker>, outbox: Outbox) -> Memory {
-        Memory { trackers, books: Books::default(), outbox, compared_in: Duration::ZERO }
+        Memory { trackers, books: Books::default(), outbox, compared_in: Duration::ZERO, loses_page: false }
     }
 
     /// Finds what has changed. Returns how many bytes are to be sent.
@@ -81,7 +83,13 @@ impl Memory {
 
     /// Sends what the last scan has found while the task is frozen. A page that can't be read is an error.
     fn send_frozen(&mut self) -> Result<()> {
-        for (process, pid, pending) in self.books.pending() {
+        for (process, pid, mut pending) in self.books.pending() {
+            if std::mem::take(&mut self.loses_page)
+                && let Some(longest) = pending.iter().max_by_key(|span| span.bytes())
+            {
+                let middle = longest.start + longest.bytes() / 2 / PAGE_BYTES * PAGE_BYTES;
+                pending.remove(Span::new(middle, middle + PAGE_BYTES));
+            }
             for part in parts(&pending, PART_BYTES_MAX) {
                 self.send_part(process, pid, &part, true)?;
             }

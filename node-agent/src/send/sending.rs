@@ -32,7 +32,7 @@ use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Figures, Round, Terms};
-use dray_model::spec::{MigrationMode, OnTimeout};
+use dray_model::spec::{MigrationMode, OnTimeout, Verification};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -149,7 +149,10 @@ pub(super) async fn find(source: &Source, id: &InstanceId, terms: Terms) -> Resu
     source
         .machine
         .blocking(move |machine| {
-            let subject = Subject::find(machine, &id)?;
+            let mut subject = Subject::find(machine, &id)?;
+            if terms.verify == Verification::Contents {
+                subject.require_checksums();
+            }
             // Before the free room is measured: an earlier dump may have left files there.
             subject.clear_dumps()?;
             subject.check(machine, terms)?;

@@ -78,6 +78,12 @@ impl Subject {
             && are_connected(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
     }
 
+    /// Has the dumps include checksums of all memory.
+    pub(super) fn require_checksums(&mut self) {
+        self.spec.checksums = true;
+        self.companions.iter_mut().for_each(Subject::require_checksums);
+    }
+
     /// Makes empty directories for the dumps.
     pub(super) fn clear_dumps(&self) -> Result<()> {
         self.all().try_for_each(|one| fresh_dir(&one.spec.images))
@@ -106,6 +112,7 @@ impl Subject {
             stdio: stdio_pipes(init)?,
             log_level,
             shares: None,
+            checksums: false,
         };
         let report = inspect(init, &spec.freezer, &spec.mounts)?;
         Ok(Subject { container, state: *state, spec, report, member: id.clone(), companions: Vec::new() })

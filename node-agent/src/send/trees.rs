@@ -153,6 +153,26 @@ impl Trees {
     pub(super) fn finish_volumes(&mut self) -> Result<Vec<Frozen>> {
         self.volumes.finish(&self.outbox)
     }
+
+    /// Reads all files and volumes, and sends their checksums. Everything else must have been sent. Logs are left out.
+    pub(super) fn send_checksums(&mut self, frozen: &[Frozen]) -> Result<()> {
+        let mut list = self.volumes.checksums(&self.outbox, frozen)?;
+        for (archive, tree) in self.trees.iter().filter(|(archive, _)| !archive.is_log()) {
+            let sums = tree.checksums(&archive.label());
+            list.insert(
+                archive.to_string(),
+                sums.with_context(|| format!("compute the checksums of the {archive}"))?,
+            );
+        }
+        let mut writer = self.outbox.archive(Archive::Checksums.to_string());
+        serde_json::to_writer(&mut writer, &list)?;
+        writer.finish()
+    }
+
+    /// For fault injection: the latest writes to the volumes are never sent, and no audit notices.
+    pub(super) fn lose_volume_writes(&mut self) -> Result<()> {
+        self.volumes.lose_pending_writes()
+    }
 }
 
 /// The trees after the rest was sent.

@@ -6,11 +6,17 @@
 //! ```
 
 use crate::instance::volumes;
-use crate::transfer::{Archive, Outbox};
-use anyhow::{Context as _, Result};
+use crate::transfer::{Archive, Outbox, TreeChecksums};
+use anyhow::{Context as _, Result, bail};
+use container_checkpoint::Checksums;
 use container_volume::{Frozen, Source, freeze};
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// How long a frozen volume may go on discarding before its checksums are given up, and the pause between two attempts.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
+const DISCARD_PAUSE: Duration = Duration::from_millis(20);
 
 /// The volumes of a container that is being sent.
 #[derive(Debug)]
@@ -20,6 +26,7 @@ pub(super) struct Volumes(Vec<Volume>);
 struct Volume {
     archive: Archive,
     source: Source,
+    image: PathBuf,
     /// Where it is mounted.
     files: PathBuf,
 }
@@ -30,7 +37,7 @@ impl Volumes {
         let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, home)| home.image().exists());
         let open = |(name, home): (String, crate::instance::Home)| {
             let source = home.track(&sender.node).with_context(|| format!("track volume {name}"))?;
-            Ok(Volume { archive: Archive::Blocks(name), source, files: home.files() })
+            Ok(Volume { archive: Archive::Blocks(name), source, image: home.image(), files: home.files() })
         };
         Ok(Volumes(images.map(open).collect::<Result<_>>()?))
     }
@@ -56,15 +63,49 @@ impl Volumes {
 
     /// Sends the rest of volumes to which nobody writes any more. They stay frozen as long as what this returns is kept.
     pub(super) fn finish(&mut self, outbox: &Outbox) -> Result<Vec<Frozen>> {
-        let finish = |Volume { archive, source, files }: &mut Volume| {
-            let frozen = freeze(files)?;
-            let mut writer = outbox.archive(archive.to_string());
-            source
-                .send_rest(&mut writer, &frozen)
-                .with_context(|| format!("send the rest of the {archive}"))?;
-            writer.finish()?;
-            Ok(frozen)
+        let finish = |volume: &mut Volume| {
+            let frozen = freeze(&volume.files)?;
+            volume.send_rest(outbox, &frozen).map(|()| frozen)
         };
         self.0.iter_mut().map(finish).collect()
+    }
+
+    /// Computes the checksums of the images. `frozen` is what [`Volumes::finish`] has returned.
+    pub(super) fn checksums(&mut self, outbox: &Outbox, frozen: &[Frozen]) -> Result<TreeChecksums> {
+        let of = |(volume, frozen): (&mut Volume, _)| {
+            Ok((volume.archive.to_string(), volume.checksums(outbox, frozen)?))
+        };
+        self.0.iter_mut().zip(frozen).map(of).collect()
+    }
+
+    /// For fault injection: see [`Source::lose_pending_writes`].
+    pub(super) fn lose_pending_writes(&mut self) -> Result<()> {
+        Ok(self.0.iter_mut().try_for_each(|volume| volume.source.lose_pending_writes())?)
+    }
+}
+
+impl Volume {
+    fn send_rest(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<()> {
+        let mut writer = outbox.archive(self.archive.to_string());
+        let sent = self.source.send_rest(&mut writer, frozen);
+        sent.with_context(|| format!("send the rest of the {}", self.archive))?;
+        writer.finish()
+    }
+
+    /// ext4 discards freed blocks even while it is frozen. Such discards are sent, too, until the image holds still.
+    fn checksums(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<Checksums> {
+        let (label, began) = (self.archive.label(), Instant::now());
+        loop {
+            if self.source.is_unchanged()? {
+                let sums = Checksums::of_image(&label, &self.image);
+                if self.source.is_unchanged()? {
+                    return sums.with_context(|| format!("compute the checksums of {label}"));
+                }
+            } else if began.elapsed() > DISCARD_TIMEOUT {
+                bail!("{label} still changes {DISCARD_TIMEOUT:?} after it was frozen");
+            }
+            std::thread::sleep(DISCARD_PAUSE);
+            self.send_rest(outbox, frozen)?;
+        }
     }
 }

@@ -104,6 +104,7 @@ mod tests {
             timeout_ms: 1000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: Some(50 * MB),
+            verify: dray_model::spec::Verification::State,
         };
         let known = Known { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40), is_own };
         let way = Way { terms, known, node_limit: Some(25 * MB) };

@@ -43,6 +43,9 @@ pub(crate) struct CompanionNote {
     pub(crate) finished: Option<Exit>,
 }
 
+/// The checksums of the trees and volumes, by the names of their archives.
+pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums>;
+
 /// The name of the archive with the [`Note`]. Once the task is frozen it comes first, before all other archives.
 pub(crate) const NOTE: &str = "note";
 
@@ -54,6 +57,8 @@ pub(super) const CHECKPOINT: &str = "checkpoint";
 pub(crate) enum Archive {
     /// The [`Note`], as JSON.
     Note,
+    /// The [`TreeChecksums`], as JSON. They are sent only with `verify: contents`.
+    Checksums,
     /// CRIU's images.
     Checkpoint,
     /// What the container has written to its root file system.
@@ -84,6 +89,17 @@ impl Archive {
         if let Archive::Of(name, part) = self { (Some(name), part) } else { (None, self) }
     }
 
+    /// How a message about a difference names a volume, or begins the path of a file.
+    pub(crate) fn label(&self) -> String {
+        match self {
+            Archive::Files => "file ".to_owned(),
+            Archive::Tmpfs(path) => format!("file {}", path.display()),
+            Archive::Blocks(name) => format!("volume {name}"),
+            Archive::Of(name, part) => format!("container {name}: {}", part.label()),
+            other => other.to_string(),
+        }
+    }
+
     /// Whether the archive has a log. Logs are written by the shim, not by the container.
     pub(crate) fn is_log(&self) -> bool {
         matches!(self.split().1, Archive::Log | Archive::PreviousLog)
@@ -99,6 +115,7 @@ impl fmt::Display for Archive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Archive::Note => f.write_str(NOTE),
+            Archive::Checksums => f.write_str("checksums"),
             Archive::Checkpoint => f.write_str(CHECKPOINT),
             Archive::Files => f.write_str("files"),
             Archive::Log => f.write_str("log"),
@@ -124,6 +141,7 @@ impl std::str::FromStr for Archive {
             },
             None if name == NOTE => Ok(Archive::Note),
             None if name == CHECKPOINT => Ok(Archive::Checkpoint),
+            None if name == "checksums" => Ok(Archive::Checksums),
             None if name == "files" => Ok(Archive::Files),
             None if name == "log" => Ok(Archive::Log),
             None if name == "previous log" => Ok(Archive::PreviousLog),

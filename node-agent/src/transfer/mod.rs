@@ -17,7 +17,7 @@ mod coding;
 mod outbox;
 mod progress;
 
-pub(crate) use archive::{Archive, ArchiveWriter, CompanionNote, NOTE, Note, Part, Reader};
+pub(crate) use archive::{Archive, ArchiveWriter, CompanionNote, NOTE, Note, Part, Reader, TreeChecksums};
 pub(crate) use coding::{Pages, decode, encode, ranges, runs};
 pub(crate) use outbox::{Item, Outbox, Pacer, payload};
 pub(crate) use progress::{Transfers, Watched};

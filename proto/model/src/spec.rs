@@ -501,6 +501,9 @@ pub struct MigrationPolicy {
     /// set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<MemoryBytes>,
+    /// What is compared before a migration commits, or a restored checkpoint runs.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub verify: Verification,
 }
 
 impl Default for MigrationPolicy {
@@ -513,6 +516,7 @@ impl Default for MigrationPolicy {
             timeout: Duration::from_secs(600),
             on_timeout: OnTimeout::default(),
             bandwidth: None,
+            verify: Verification::default(),
         }
     }
 }
@@ -530,6 +534,9 @@ pub struct MigrationOverrides {
     pub on_timeout: Option<OnTimeout>,
     /// See [`MigrationPolicy::bandwidth`].
     pub bandwidth: Option<MemoryBytes>,
+    /// See [`MigrationPolicy::verify`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<Verification>,
 }
 
 impl MigrationPolicy {
@@ -546,6 +553,7 @@ impl MigrationPolicy {
             timeout: overrides.timeout.unwrap_or(self.timeout),
             on_timeout: overrides.on_timeout.unwrap_or(self.on_timeout),
             bandwidth: overrides.bandwidth.or(self.bandwidth),
+            verify: overrides.verify.unwrap_or(self.verify),
         }
     }
 }
@@ -577,6 +585,17 @@ impl MigrationMode {
             MigrationMode::StopCopy | MigrationMode::Never => false,
         }
     }
+}
+
+/// What is compared between source and target while the task is frozen. A difference aborts the migration.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verification {
+    /// The kernel's state of the processes: credentials, mappings, descriptors, sockets and so on.
+    #[default]
+    State,
+    /// That state, and checksums of all memory, files and volumes. The freeze time grows with their size.
+    Contents,
 }
 
 /// What happens to a migration that doesn't converge in time.

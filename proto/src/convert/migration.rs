@@ -31,6 +31,7 @@ impl From<Terms> for wire::MigrationTerms {
             timeout_ms: terms.timeout_ms,
             on_timeout: wire::OnTimeout::from(terms.on_timeout).into(),
             bandwidth_bytes_per_s: terms.bandwidth_bytes_per_s.unwrap_or_default(),
+            verify: wire::Verification::from(terms.verify).into(),
         }
     }
 }
@@ -47,6 +48,7 @@ impl TryFrom<wire::MigrationTerms> for Terms {
             timeout_ms: terms.timeout_ms,
             on_timeout: OnTimeout::try_from(on_timeout)?,
             bandwidth_bytes_per_s: Some(terms.bandwidth_bytes_per_s).filter(|bytes| *bytes > 0),
+            verify: enumerated::<wire::Verification, _>(terms.verify, "terms.verify")?,
         })
     }
 }

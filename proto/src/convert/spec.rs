@@ -63,6 +63,7 @@ enumeration!(spec::Protocol, Protocol, Ok(Self::default()), { Tcp, Udp });
 enumeration!(spec::RestartMode, RestartMode, Ok(Self::default()), { Always, OnFailure, Never });
 enumeration!(spec::MigrationMode, MigrationMode, Ok(Self::default()), { Auto, PreCopy, StopCopy, PostCopy, Never });
 enumeration!(spec::OnTimeout, OnTimeout, Ok(Self::default()), { Cancel, Force, PostCopy });
+enumeration!(spec::Verification, Verification, Ok(Self::default()), { State, Contents });
 enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(Invalid::field("spec.onNodeLoss", "is missing")), { Restart, Wait, Restore });
 
 pub(super) fn enumerated<W, M>(number: i32, field: &str) -> Result<M, Invalid>
@@ -185,6 +186,7 @@ impl From<spec::MigrationPolicy> for wire::MigrationPolicy {
             downtime_budget_ms: millis(policy.downtime_budget),
             on_timeout: wire::OnTimeout::from(policy.on_timeout).into(),
             bandwidth_bytes_per_s: policy.bandwidth.unwrap_or_default().0,
+            verify: wire::Verification::from(policy.verify).into(),
         }
     }
 }
@@ -200,12 +202,14 @@ pub fn overrides_from_wire(
     let time = |ms: u64| Some(ms).filter(|ms| *ms > 0).map(Duration::from_millis);
     let mode = enumerated::<wire::MigrationMode, _>(policy.mode, &format!("{prefix}mode"))?;
     let on_timeout = enumerated::<wire::OnTimeout, _>(policy.on_timeout, &format!("{prefix}onTimeout"))?;
+    let verify = enumerated::<wire::Verification, _>(policy.verify, &format!("{prefix}verify"))?;
     Ok(MigrationOverrides {
         mode: (policy.mode != 0).then_some(mode),
         downtime_budget: time(policy.downtime_budget_ms),
         timeout: time(policy.timeout_ms),
         on_timeout: (policy.on_timeout != 0).then_some(on_timeout),
         bandwidth: Some(MemoryBytes(policy.bandwidth_bytes_per_s)).filter(|bytes| bytes.0 > 0),
+        verify: (policy.verify != 0).then_some(verify),
     })
 }
 
@@ -422,7 +426,7 @@ mod tests {
             "allowFrom": ["web", "node"], "egress": "none", "affinity": "client", "unreadyFallback": true,
             "hosts": {"db": "shop-db"},
             "update": {"atOnce": 2, "minReady": "0s", "deadline": "5s", "onFailure": "pause"},
-            "migration": {"mode": "precopy", "timeout": "5s", "downtimeBudget": "250ms", "onTimeout": "force",
+            "migration": {"mode": "precopy", "timeout": "5s", "downtimeBudget": "250ms", "onTimeout": "force", "verify": "contents",
                 "bandwidth": "50Mi"},
             "template": {
                 "stopGrace": "0s", "stopSignal": "INT", "nodeSelector": {"disk": "ssd"},

@@ -407,8 +407,16 @@ impl Cluster {
     /// # Errors
     /// When it is refused.
     pub fn migrate(&self, task: &str, target: &str) -> Result<String> {
+        self.migrate_with(task, target, &[])
+    }
+
+    /// Requests a migration with more flags of `clusterctl migrate`, and returns its name.
+    ///
+    /// # Errors
+    /// When it is refused.
+    pub fn migrate_with(&self, task: &str, target: &str, flags: &[&str]) -> Result<String> {
         let known: Vec<String> = self.migrations()?.into_iter().map(|migration| migration.name).collect();
-        self.ctl(&["migrate", task, "--to", target])?;
+        self.ctl(&[&["migrate", task, "--to", target], flags].concat())?;
         let new = self.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
         Ok(new.with_context(|| format!("no new migration of {task}"))?.name)
     }

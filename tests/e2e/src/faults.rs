@@ -21,6 +21,10 @@ pub enum Point {
     SourceConverged,
     /// Source: frozen, and CRIU has not looked at it yet.
     SourceDumping,
+    /// Source: frozen. If this fails, one changed page is silently left out.
+    SourceTrackingPages,
+    /// Source: frozen. If this fails, the latest writes to the volumes are silently left out, past the audit.
+    SourceTrackingVolumes,
     /// Source: dumped, CRIU held; nothing sent.
     SourceFrozen,
     /// Source: some of it sent.
@@ -82,6 +86,8 @@ impl Point {
             Point::SourceThrottled => "source-throttled",
             Point::SourceConverged => "source-converged",
             Point::SourceDumping => "source-dumping",
+            Point::SourceTrackingPages => "source-tracking-pages",
+            Point::SourceTrackingVolumes => "source-tracking-volumes",
             Point::SourceFrozen => "source-frozen",
             Point::SourceSending => "source-sending",
             Point::SourceSent => "source-sent",

@@ -113,7 +113,7 @@ const VDSO_BYTES: u64 = 16 << 10;
 /// without a name, and CRIU has written jumps to this kernel's vDSO into it. Only CRIU knows which mapping that is, and it
 /// may put a real vDSO there on the next kernel. So CRIU carries every mapping that looks like one. Other code of that size
 /// costs CRIU nothing.
-fn may_be_old_vdso(permissions: &str, name: &str, span: Span) -> bool {
+pub(crate) fn may_be_old_vdso(permissions: &str, name: &str, span: Span) -> bool {
     permissions == "r-xp" && name.is_empty() && span.bytes() <= VDSO_BYTES
 }
 

@@ -19,6 +19,7 @@ mod allowed;
 mod arrival;
 mod attributes;
 mod blocks;
+mod checksums;
 mod content;
 mod frame;
 #[cfg(test)]

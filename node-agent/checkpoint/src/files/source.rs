@@ -224,6 +224,14 @@ impl Source {
         Ok(Summary { stream_bytes, ..summary })
     }
 
+    /// Reads the whole tree, which nobody may write to. `prefix` is put before each path.
+    ///
+    /// # Errors
+    /// When a file can't be read.
+    pub fn checksums(&self, prefix: &str) -> io::Result<crate::Checksums> {
+        super::checksums::of_tree(&self.root, prefix)
+    }
+
     /// What all rounds together have read so far.
     #[must_use]
     pub fn reading(&self) -> Reading {

@@ -132,6 +132,14 @@ impl Target {
         Self { allowed: Some(allowed), ..self }
     }
 
+    /// Reads the whole tree. `prefix` is put before each path.
+    ///
+    /// # Errors
+    /// When a file can't be read.
+    pub fn checksums(&self, prefix: &str) -> io::Result<crate::Checksums> {
+        super::checksums::of_tree(&self.root, prefix)
+    }
+
     /// Takes one round.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ const KINDS: &str = "
 ";
 
 /// Dray's own files. CRIU ignores them.
-const OWN_FILES: [&str; 2] = ["dray.json", crate::verify::SNAPSHOT_FILE];
+const OWN_FILES: [&str; 3] = ["dray.json", crate::verify::SNAPSHOT_FILE, crate::verify::CONTENTS_FILE];
 
 /// The size of the largest image that the guard reads.
 const IMAGE_BYTES_MAX: u64 = 256 << 20;

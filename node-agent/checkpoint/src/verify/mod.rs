@@ -14,6 +14,7 @@
 mod carry;
 mod confined;
 mod container;
+mod contents;
 mod fifos;
 mod ipc;
 mod look;
@@ -38,6 +39,9 @@ use crate::guard::Tightened;
 use crate::manifest::StdioPipes;
 use crate::restore::RestoreSpec;
 use container::{Container, Meanwhile, Side};
+use contents::Contents;
+pub(crate) use contents::FILE as CONTENTS_FILE;
+pub use contents::has_contents;
 use look::Look;
 pub(crate) use snapshot::FILE as SNAPSHOT_FILE;
 use snapshot::{Difference, Snapshot};
@@ -77,6 +81,9 @@ pub enum VerifyError {
     /// The restored container differs from the frozen one.
     #[error("the move would change the task: {0} (see \"Verified, or undone\" in docs/compatibility.md)")]
     Changed(String),
+    /// The restored container's memory differs from the frozen one's.
+    #[error(transparent)]
+    Contents(#[from] crate::ContentsDiffer),
 }
 
 /// The source's look at a container that is frozen, and that CRIU is seizing.
@@ -105,6 +112,11 @@ impl Seizing {
         let early = self.0.end().ok().filter(|(container, _)| container.is_current(&spec.freezer));
         let again = || Self::begin(spec.init, spec.freezer.clone()).0.end();
         let (container, mut look) = early.map_or_else(again, Ok).map_err(VerifyError::Look)?;
+        if spec.checksums {
+            // Before CRIU goes on: it puts code of its own into the processes.
+            let contents = Contents::of_source(&container).map_err(VerifyError::Look)?;
+            contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
+        }
         let (numbers, stdio) = (look.threads(&container).map_err(VerifyError::Look)?, spec.stdio);
         Ok(Noting(Meanwhile::begin(move || {
             let has = look.processes(&container, &numbers)?.rest(&container, stdio)?;
@@ -180,6 +192,7 @@ impl Expected {
         {
             return Err(VerifyError::Unconfined(excess));
         }
+        Contents::verify(container, images)?;
         let mut failures = carry::Failures::new();
         if *verify != Verify::WithoutCarrying {
             peers::answer_as_before(had, container, cgroups).map_err(VerifyError::Carry)?;

@@ -59,7 +59,7 @@ compared! {
 const TRUSTED: &[(&str, &str)] = &[
     (
         "The contents of memory, files and queues",
-        "Reading them twice would make the freeze as long as the task is large",
+        "Reading them twice would make the freeze as long as the task is large. [`verify: contents`](#verifying-contents) does that for memory, files and volumes",
     ),
     (
         "Registers, the addresses of signal handlers and stacks, robust futexes, the rules of seccomp and socket filters",

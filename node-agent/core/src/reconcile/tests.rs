@@ -53,6 +53,7 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
             timeout_ms: 60_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
+            verify: dray_model::spec::Verification::State,
         },
         freeze: Freeze::WhenReady,
         peer_lost: false,

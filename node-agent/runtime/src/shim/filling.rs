@@ -78,7 +78,8 @@ impl Filling {
 
 impl Shim {
     /// Starts the pager, if there is memory for it, and waits until it has all processes in its hands. None has run.
-    pub(super) fn begin_filling(&mut self) -> Answer {
+    /// If the memory `is_compared` before the container runs, this waits until the pager has filled in all of it.
+    pub(super) fn begin_filling(&mut self, is_compared: bool) -> Answer {
         let Some(memory) = self.filling.memory.take() else { return Ok(()) };
         let pids = self.bundle.cgroup.pids().map_err(|error| Refused::because(chain(&error)))?;
         let pager = Pager::start(memory, pids).map_err(|error| Refused::because(chain(&error)))?;
@@ -87,7 +88,7 @@ impl Shim {
             self.filling.supply(line);
         }
         self.state.filling = true;
-        while !self.filling.ready && self.filling.failed.is_none() {
+        while self.filling.pager.is_some() && (is_compared || !self.filling.ready) {
             self.turn().map_err(|error| Refused::because(chain(&error)))?;
         }
         self.filling.refusal().map_or(Ok(()), Err)

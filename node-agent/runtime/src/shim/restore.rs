@@ -14,6 +14,7 @@ use std::time::Instant;
 
 use container_checkpoint::criu::{Answer, Event as CriuEvent, Notification, Refused};
 use container_checkpoint::restore::{Prepared, die_with_parent, prepare};
+use container_checkpoint::verify::has_contents;
 use container_checkpoint::{Criu, MountSource, RestoreSpec};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::CWD;
@@ -41,6 +42,7 @@ use container_checkpoint::chain;
 pub(super) struct Restore {
     criu: Prepared,
     root: PathBuf,
+    images: PathBuf,
 }
 
 /// A mount can't be put where CRIU will find it.
@@ -69,7 +71,7 @@ impl Shim {
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_volumes(&root, volumes).map_err(refused)?);
         let criu = start_criu(order, &root, &externals, &self.bundle, &ends)?;
-        self.prepared = Some(Restore { criu, root });
+        self.prepared = Some(Restore { criu, root, images: order.images_dir.clone() });
         self.state.externals = externals;
         self.state.phase = Phase::Prepared;
         self.record();
@@ -107,7 +109,7 @@ impl Shim {
 
     /// Restores, to the end: running, or nothing left.
     pub(super) fn run_restore(&mut self, restore: Restore) {
-        let Restore { criu, root } = restore;
+        let Restore { criu, root, images } = restore;
         self.restoring =
             Pid::from_raw(criu.pid().cast_signed()).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let mounted = rootfs::prepare_late(&self.bundle)
@@ -115,7 +117,7 @@ impl Shim {
             .and_then(|late| attach_late(&late, &root).map_err(|error| chain(&error)));
         let mut complete_at = Instant::now();
         let restored = mounted.and_then(|()| {
-            criu.run(&mut |notification| self.on_hook(notification, &mut complete_at))
+            criu.run(&mut |notification| self.on_hook(notification, &images, &mut complete_at))
                 .map_err(|error| chain(&error))
         });
         self.restoring = None;
@@ -132,7 +134,7 @@ impl Shim {
     }
 
     /// A point of CRIU's work. Most pass.
-    fn on_hook(&mut self, notification: Notification, complete_at: &mut Instant) -> Answer {
+    fn on_hook(&mut self, notification: Notification, images: &Path, complete_at: &mut Instant) -> Answer {
         let hook = match &notification.event {
             // The agent connects the network of the main container only.
             CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
@@ -140,7 +142,7 @@ impl Shim {
                 return Ok(());
             }
             CriuEvent::SetupNamespaces => Hook::SetupNamespaces,
-            CriuEvent::PostRestore => return self.begin_filling(),
+            CriuEvent::PostRestore => return self.begin_filling(has_contents(images)),
             CriuEvent::PreResume => {
                 *complete_at = Instant::now();
                 return Ok(());

@@ -1,7 +1,7 @@
 //! How a migration is done: what the workload's policy and the request say,
 //! and what both nodes can do.
 
-use crate::spec::{MigrationMode, OnTimeout};
+use crate::spec::{MigrationMode, OnTimeout, Verification};
 use serde::{Deserialize, Serialize};
 
 /// How a migration is done. Fixed when it is requested.
@@ -20,6 +20,9 @@ pub struct Terms {
     pub on_timeout: OnTimeout,
     /// Most bytes a second that the source sends while the task runs.
     pub bandwidth_bytes_per_s: Option<u64>,
+    /// What both nodes compare before the commit.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub verify: Verification,
 }
 
 /// How long a task that has converged may be frozen before the migration is
@@ -35,10 +38,11 @@ impl Terms {
     }
 
     /// How long the task may be frozen before the migration is called off. If
-    /// all of its memory may have to go while it is frozen, that is as long as
+    /// all of its memory may have to go or be read while it is frozen, that is as long as
     /// the whole transfer might have taken.
     pub fn frozen_ms(&self, forced: bool) -> u64 {
-        if forced || self.engine == Engine::None { self.timeout_ms.max(FROZEN_MS) } else { FROZEN_MS }
+        let reads_everything = forced || self.engine == Engine::None || self.verify == Verification::Contents;
+        if reads_everything { self.timeout_ms.max(FROZEN_MS) } else { FROZEN_MS }
     }
 }
 
@@ -80,9 +84,11 @@ mod tests {
             timeout_ms: 600_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
+            verify: Verification::State,
         };
         assert_eq!(terms.frozen_ms(false), 30_000);
         assert_eq!(terms.frozen_ms(true), 600_000);
+        assert_eq!(Terms { verify: Verification::Contents, ..terms }.frozen_ms(false), 600_000);
         assert_eq!(Terms { engine: Engine::None, timeout_ms: 1000, ..terms }.frozen_ms(false), 30_000);
     }
 }

@@ -358,6 +358,7 @@ fn nothing_to_do() -> Terms {
         timeout_ms: 0,
         on_timeout: OnTimeout::Cancel,
         bandwidth_bytes_per_s: None,
+        verify: dray_model::spec::Verification::State,
     }
 }
 

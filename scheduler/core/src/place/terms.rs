@@ -21,6 +21,7 @@ pub(super) fn terms(policy: &MigrationPolicy, source: &Capabilities, target: &Ca
         timeout_ms: millis(policy.timeout),
         on_timeout: policy.on_timeout,
         bandwidth_bytes_per_s: policy.bandwidth.map(|bytes| bytes.0),
+        verify: policy.verify,
     }
 }
 

@@ -14,6 +14,7 @@ mod everyday;
 mod health;
 mod images;
 mod inputs;
+mod integrity;
 mod jobs;
 mod lifecycle;
 mod logs;

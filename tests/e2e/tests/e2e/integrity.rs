@@ -1,0 +1,199 @@
+//! No silent loss: the audit of volume writes, `verify: contents`, and long campaigns of migrations under write load.
+//!
+//! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides how many migrations each makes.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with};
+use dray_e2e::faults::{Action, Point};
+use dray_e2e::view::Migration;
+use dray_e2e::wait;
+use serde_json::json;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+use std::time::Duration;
+
+const TWO: Size = Size { schedulers: 1, nodes: 2 };
+const TASK: &str = "subject-0";
+const SOON: Duration = Duration::from_secs(120);
+
+/// Keeps changing its memory, its shared memory and its volume, and checks them. `/tmp/still` never changes.
+const BUSY: &str = "
+import itertools, mmap, os, time
+open('/tmp/still', 'wb').write(b's' * (3 << 20))
+private, shared, file = bytearray(4 << 20), mmap.mmap(-1, 1 << 20), os.open('/data/file', os.O_RDWR | os.O_CREAT)
+for number in itertools.count(1):
+    word = number.to_bytes(8, 'little')
+    private[:], shared[:] = word * (len(private) // 8), word * (len(shared) // 8)
+    os.pwrite(file, word * 512, number * 4096), os.fdatasync(file), time.sleep(0.02)
+    if number % 10 == 0:
+        written = b''.join(at.to_bytes(8, 'little') * 512 for at in range(number + 1))
+        print('good 0' if os.pread(file, len(written), 0) == written else 'BAD volume')";
+
+#[test]
+fn lost_data_is_noticed() -> Result<()> {
+    with("integrity", TWO, |cluster| {
+        start(cluster, BUSY, json!({ "verify": "contents", "downtimeBudget": "5s" }))?;
+        let (source, target) = nodes(cluster)?;
+        for (point, place) in [
+            (Point::SourceTrackingVolumes, "volume data differs in the MiB at"),
+            (Point::SourceTrackingPages, "the memory of process 1 differs in the MiB at"),
+        ] {
+            let _loss = cluster.failpoint(&source, point, Action::Fail)?;
+            is_undone(cluster, &migrate_after(cluster, &[], || checks_pass(cluster, 1))?, place)?;
+        }
+        let dropped = migrate_after(cluster, &[], || drop_file_block(cluster, &target))?;
+        is_undone(cluster, &dropped, "file /tmp/still differs in the MiB at 0x200000")?;
+
+        // Without `verify: contents`, the audit alone must repair what the kernel didn't report.
+        let unheard = migrate_after(cluster, &["--verify", "state"], || {
+            stop_tracing(cluster, &source)?;
+            checks_pass(cluster, 1)
+        })?;
+        ensure!(unheard.phase == "cleaned", "{unheard:?}");
+        wait::until("the event", SOON, || {
+            let is_gap =
+                |reason: &str, object: &str| reason == "VolumeTrackingGap" && object.ends_with(&source);
+            Ok(cluster.events()?.into_iter().find(|event| is_gap(&event.reason, &event.object)))
+        })?;
+        checks_pass(cluster, 1)?;
+
+        cluster.moved(TASK, &source)?;
+        let flags = ["--mode", "postcopy", "--downtime-budget", "1ms"];
+        let fetched = migrate_after(cluster, &flags, || Ok(()))?;
+        ensure!(fetched.phase == "cleaned", "{fetched:?}");
+        checks_pass(cluster, 1)
+    })
+}
+
+#[test]
+#[ignore = "takes about half an hour"]
+fn campaign_append() -> Result<()> {
+    campaign("append", include_str!("append.py"), (2, 500), "state")
+}
+
+#[test]
+#[ignore = "takes about half an hour"]
+fn campaign_append_with_contents_verified() -> Result<()> {
+    campaign("append-v", include_str!("append.py"), (2, 500), "contents")
+}
+
+#[test]
+#[ignore = "takes several minutes"]
+fn campaign_sqlite() -> Result<()> {
+    campaign("sqlite", include_str!("sqlite_writers.py"), (4, 100), "state")
+}
+
+#[test]
+#[ignore = "takes several minutes"]
+fn campaign_sqlite_with_contents_verified() -> Result<()> {
+    campaign("sqlite-v", include_str!("sqlite_writers.py"), (4, 100), "contents")
+}
+
+/// Migrates a program back and forth. Every migration must succeed, and every check of its writers must pass.
+fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), verify: &str) -> Result<()> {
+    let migrations =
+        std::env::var("DRAY_CAMPAIGN_MIGRATIONS").map_or(Ok(migrations), |count| count.parse())?;
+    with(name, TWO, |cluster| {
+        start(cluster, program, json!({ "verify": verify }))?;
+        let mut freezes_ms = Vec::new();
+        for number in 1..=migrations {
+            let migrated =
+                cluster.moved(TASK, &nodes(cluster)?.1).and_then(|done| log(cluster).map(|_| done));
+            freezes_ms.push(migrated.with_context(|| format!("migration {number}"))?.freeze_us / 1000);
+        }
+        freezes_ms.sort_unstable();
+        let gaps = cluster.events()?.iter().filter(|event| event.reason == "VolumeTrackingGap").count();
+        let median = freezes_ms.get(migrations / 2).context("no migrations")?;
+        println!(
+            "{name}: {migrations} migrations, median freeze {median} ms, {gaps} events of tracking gaps"
+        );
+        checks_pass(cluster, writers)
+    })
+}
+
+/// Starts a Python program with a volume at `/data`, and waits for its first check.
+fn start(cluster: &Cluster, program: &str, migration: serde_json::Value) -> Result<()> {
+    let container = json!({
+        "name": "main", "image": "python:3.11", "command": ["python3", "-u", "-c", program],
+        "volumes": [{ "name": "data", "mountPath": "/data", "size": "4Gi" }],
+    });
+    let template = json!({ "stopGrace": "0s", "restart": { "mode": "never" }, "containers": [container] });
+    let spec = json!({ "kind": "service", "template": template, "migration": migration });
+    let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "subject" }, "spec": spec });
+    cluster.import("python")?;
+    cluster.apply(&manifest.to_string())?;
+    cluster.running(TASK)?;
+    checks_pass(cluster, 1)
+}
+
+/// The task's node, and the other one.
+fn nodes(cluster: &Cluster) -> Result<(String, String)> {
+    let source = cluster.running(TASK)?.node;
+    let target = cluster.node_names().into_iter().find(|node| *node != source).context("one node")?;
+    Ok((source, target))
+}
+
+/// The task's log. It is an error if it has anything but passed checks.
+fn log(cluster: &Cluster) -> Result<String> {
+    let log = cluster.ctl(&["logs", TASK])?;
+    let complaints: Vec<_> = log.lines().filter(|line| !line.starts_with("good ")).collect();
+    ensure!(complaints.is_empty(), "the program says: {}", complaints.join("\n"));
+    Ok(log)
+}
+
+/// Waits until each writer has passed a check that it began after this call.
+fn checks_pass(cluster: &Cluster, writers: u32) -> Result<()> {
+    let before = log(cluster)?.len();
+    wait::until("the writers' checks", SOON, || {
+        let log = cluster.ctl(&["logs", TASK])?;
+        let has_passed = |writer| log[before..].matches(&format!("good {writer}")).count() >= 2;
+        Ok(((0..writers).all(has_passed) || log.contains("BAD")).then_some(()))
+    })?;
+    log(cluster).map(drop)
+}
+
+/// Migrates the task, and runs `action` between the last round and the freeze.
+fn migrate_after(
+    cluster: &Cluster,
+    flags: &[&str],
+    action: impl FnOnce() -> Result<()>,
+) -> Result<Migration> {
+    let (source, target) = nodes(cluster)?;
+    let pause = cluster.failpoint(&source, Point::SourceConverged, Action::Pause)?;
+    let name = cluster.migrate_with(TASK, &target, flags)?;
+    pause.reached()?;
+    action()?;
+    drop(pause);
+    cluster.migration_over(&name)
+}
+
+fn is_undone(cluster: &Cluster, migration: &Migration, place: &str) -> Result<()> {
+    ensure!(migration.failure.contains(&format!("content verification failed: {place}")), "{migration:?}");
+    ensure!(cluster.running(TASK)?.node == migration.source, "{} wasn't undone", migration.name);
+    checks_pass(cluster, 1)
+}
+
+/// Zeroes one block of a file that has arrived on the target, which the source therefore won't send again.
+fn drop_file_block(cluster: &Cluster, target: &str) -> Result<()> {
+    let file = wait::until("the file on the target", SOON, || {
+        let containers = fs::read_dir(cluster.data_dir(target)?.join("containers"))?.flatten();
+        let mut files = containers.map(|container| container.path().join("writable/upper/tmp/still"));
+        Ok(files.find(|file| fs::read(file).is_ok_and(|content| content.last() == Some(&b's'))))
+    })?;
+    Ok(fs::File::options().write(true).open(file)?.write_all_at(&[0; 4096], 2 << 20)?)
+}
+
+/// Makes the kernel drop all further trace records of a node's volume, without any notice.
+fn stop_tracing(cluster: &Cluster, node: &str) -> Result<()> {
+    const SCRIPT: &str = r#"mount -t tracefs none /sys/kernel/tracing
+        device=$(dirname "$(dirname "$(grep -l "^$1/" /sys/block/loop*/loop/backing_file)")")
+        filter=$(grep -l "^dev == $((7 << 20 | $(cut -d: -f2 "$device/dev"))) " /sys/kernel/tracing/instances/dray-volume-*/events/block/block_rq_complete/filter)
+        for one in $filter; do echo 0 >"${one%/events/*}/tracing_on"; done; test -n "$filter""#;
+    let output = Command::new("unshare")
+        .args(["-m", "sh", "-c", SCRIPT, "sh"])
+        .arg(cluster.data_dir(node)?)
+        .output()?;
+    ensure!(output.status.success(), "stop tracing: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
