@@ -108,16 +108,20 @@ fn move_once(cluster: &Cluster, programs: &mut Programs, step: &Step, tally: &mu
     let source = cluster.running(&step.task)?.node;
     let target = step.target(&source);
     let mut strike = Strike::prepare(cluster, step, &source, &target)?;
-    let name = cluster.migrate(&step.task, &target)?;
+    programs.saturate_volume(cluster, &step.task, true)?;
+    let name = cluster.migrate_with(&step.task, &target, &["--verify", step.verification()])?;
     let struck = strike.strike(&name)?;
     strike.heal()?;
     let migration = over(cluster, &name)?;
     programs
         .go_on(cluster, step.fault)
         .with_context(|| format!("{name} {}: {}", migration.phase, migration.failure))?;
+    programs.saturate_volume(cluster, &step.task, false)?;
     cluster.audit()?;
-    let changing =
-        cluster.migrations()?.into_iter().find(|other| other.failure.contains("would change the task"));
+    let differs = |failure: &str| {
+        ["would change the task", "content verification failed"].iter().any(|text| failure.contains(text))
+    };
+    let changing = cluster.migrations()?.into_iter().find(|other| differs(&other.failure));
     ensure!(changing.is_none(), "the comparison has found a difference: {changing:?}");
     let after = cluster.task(&step.task)?;
     let drained = step.fault.moves_others();

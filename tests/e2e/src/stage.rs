@@ -217,21 +217,23 @@ impl<'c> Stage<'c> {
     }
 
     /// Starts a client that is repeated for as long as the program moves, moves the program ten times, and gives
-    /// what the client printed.
+    /// what the client printed. Every other migration has `verify: contents`; only the others are timed.
     ///
     /// # Errors
     /// When a move fails, or the client does.
     pub fn moved_under(&mut self, script: &str) -> Result<String> {
         let client = self.client(script)?;
         let moves = (0..MOVES).map(|number| {
-            let moved = self.move_once().with_context(|| format!("move {}", number + 1));
+            let moved = self
+                .move_once(if number % 2 == 0 { "state" } else { "contents" })
+                .with_context(|| format!("move {}", number + 1));
             std::thread::sleep(REST);
             moved
         });
         let moves: Result<Vec<Migration>> = moves.collect();
         // What the client says explains why a move failed, too.
         let said = client.end();
-        self.moves = moves.with_context(|| format!("the client: {said:?}"))?;
+        self.moves = moves.with_context(|| format!("the client: {said:?}"))?.into_iter().step_by(2).collect();
         said
     }
 
@@ -241,7 +243,7 @@ impl<'c> Stage<'c> {
     /// When it moves, or doesn't go on as before.
     pub fn refused(&self) -> Result<String> {
         let before = self.cluster.task(&self.task)?;
-        let migration = self.attempt()?;
+        let migration = self.attempt("state")?;
         ensure!(migration.phase == "aborted", "{}: it moved", migration.name);
         let after = self.cluster.task(&self.task)?;
         ensure!(after.node == before.node && after.restarts == 0 && after.epoch == before.epoch, "{after:?}");
@@ -250,8 +252,8 @@ impl<'c> Stage<'c> {
     }
 
     /// Moves it to a node that isn't the client's.
-    fn move_once(&self) -> Result<Migration> {
-        self.completed(self.attempt()?)
+    fn move_once(&self, verify: &str) -> Result<Migration> {
+        self.completed(self.attempt(verify)?)
     }
 
     /// Drains the node that it is on, and waits until it has moved.
@@ -271,11 +273,15 @@ impl<'c> Stage<'c> {
     }
 
     /// Migrates it to a node that isn't the client's, whatever comes of it.
-    fn attempt(&self) -> Result<Migration> {
+    fn attempt(&self, verify: &str) -> Result<Migration> {
         let task = self.cluster.task(&self.task)?;
         let busy = self.cluster.task(CLIENT)?.node;
         let free = self.cluster.node_names().into_iter().find(|node| *node != task.node && *node != busy);
-        self.over(&self.cluster.migrate(&self.task, &free.context("a third node")?)?)
+        self.over(&self.cluster.migrate_with(
+            &self.task,
+            &free.context("a third node")?,
+            &["--verify", verify],
+        )?)
     }
 
     /// Waits for a migration's end.

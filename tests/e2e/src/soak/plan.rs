@@ -209,6 +209,17 @@ impl Step {
         }
     }
 
+    /// The value of `--verify`. Comparing contents fills in all memory before the commit, so the faults after the commit are
+    /// caused without it: they are meant to hit a pager at work.
+    #[must_use]
+    pub fn verification(&self) -> &'static str {
+        let is_after_commit = matches!(
+            self.moment,
+            Moment::At(Point::SourceCommitted | Point::TargetCommitted | Point::TargetFilling)
+        );
+        if is_after_commit { "state" } else { "contents" }
+    }
+
     /// Where it goes to from there.
     #[must_use]
     pub fn target(&self, source: &str) -> String {

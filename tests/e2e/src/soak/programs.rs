@@ -23,9 +23,10 @@ const POLICY: &str = "{ timeout: 20s, downtimeBudget: 300ms, onTimeout: force }"
 /// Memory that changes, files, sockets, threads and children.
 const LOAD: [&str; 6] =
     ["--mib=32", "--rate=10", "--threads=2", "--processes=2", "--files=/var/load", "--everything"];
-/// Forks two programs for each number.
-const SHELL: &str =
-    "cd /data; n=0; while true; do n=$((n+1)); echo $n >new; mv new n; echo count $(cat n); sleep 0.05; done";
+/// Forks two programs for each number. While `/dev/shm/busy` exists, it also writes to its volume as fast as it can.
+const SHELL: &str = "cd /data; while true; do if [ -e /dev/shm/busy ]; \
+    then dd if=/dev/urandom of=noise bs=64k count=32 conv=notrunc,fsync 2>/dev/null; else sleep 0.1; fi; done & \
+    n=0; while true; do n=$((n+1)); echo $n >new; mv new n; echo count $(cat n); sleep 0.05; done";
 
 /// All of them, running.
 pub(super) struct Programs {
@@ -66,6 +67,14 @@ impl Programs {
 
     pub(super) fn names(&self) -> Vec<String> {
         ["redis-0", "load-0", "shell-0"].map(str::to_owned).to_vec()
+    }
+
+    /// Starts or stops the writer of a task that has a volume. It runs only while that task migrates, to leave CPU for the rest.
+    pub(super) fn saturate_volume(&self, cluster: &Cluster, task: &str, is_on: bool) -> Result<()> {
+        if task == "shell-0" {
+            cluster.ctl(&["exec", task, "--", if is_on { "touch" } else { "rm" }, "/dev/shm/busy"])?;
+        }
+        Ok(())
     }
 
     /// Each goes on from where it was after a fault, and was not restarted.

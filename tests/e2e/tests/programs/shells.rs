@@ -28,6 +28,22 @@ loop 1 & loop 2 & loop 3 &
 loop 4
 "#;
 
+/// Two loops that write to a volume as fast as they can, and read each file back from the disk.
+const WRITERS: &str = r#"
+loop() {
+    n=0 bad=0
+    while true; do
+        sum=$(dd if=/dev/urandom bs=64k count=32 2>/dev/null | tee /data/$1 | md5sum)
+        sync /data/$1
+        [ "$(dd if=/data/$1 bs=64k iflag=direct 2>/dev/null | md5sum)" = "$sum" ] || bad=$((bad + 1))
+        n=$((n + 1))
+        echo "loop $1 files $n bad $bad"
+    done
+}
+loop 1 &
+loop 2
+"#;
+
 /// A script that only talks about itself.
 fn alone<'a>(name: &'a str, command: &'a [&'a str]) -> Program<'a> {
     Program { name, image: "busybox", command, args: &[], memory: "256Mi", client: "busybox", ..PLAIN }
@@ -42,6 +58,20 @@ fn a_shell_pipeline() -> Result<()> {
         stage.moved_under(WAIT)?;
         let line = stage.goes_on()?;
         ensure!(line.ends_with("bad 0"), "{line}");
+        Ok(())
+    })
+}
+
+#[test]
+fn writers_that_saturate_a_volume() -> Result<()> {
+    let program = Program { volume: "/data", budget: "1s", ..alone("writers", &["/bin/sh", "-c", WRITERS]) };
+    perform(program, |stage| {
+        stage.goes_on()?;
+        stage.moved_under(WAIT)?;
+        for _line in 0..8 {
+            let line = stage.goes_on()?;
+            ensure!(line.ends_with("bad 0"), "{line}");
+        }
         Ok(())
     })
 }
