@@ -29,6 +29,7 @@ use nix::sys::prctl::set_child_subreaper;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::criu::cow::separate_offsets;
 use crate::criu::image::{ImageError, forget_parent_death};
 use crate::criu::jail::{self, open_alone};
 use crate::criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
@@ -257,6 +258,7 @@ impl Prepared {
         let admitted = self.spec.grant.as_ref().map(|grant| guard::admit(&self.spec, grant, &locks));
         let tightened = admitted.transpose()?.unwrap_or_default();
         forget_parent_death(&self.spec.images)?;
+        separate_offsets(&self.spec.images)?;
         let open =
             |dir: &Path| open_alone(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause });
         let images = open(&self.spec.images)?;

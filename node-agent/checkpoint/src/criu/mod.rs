@@ -4,6 +4,7 @@
 
 mod breakpoints;
 pub mod cache;
+pub(crate) mod cow;
 pub mod image;
 pub(crate) mod jail;
 pub(crate) mod join;

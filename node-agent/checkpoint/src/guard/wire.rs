@@ -90,6 +90,11 @@ impl<'a> Message<'a> {
         self.set(field, numbers.into_iter().map(|number| Value::Number(number.into())));
     }
 
+    /// Replaces all values of a field by one number of 64 bits.
+    pub(crate) fn set_long(&mut self, field: u32, number: u64) {
+        self.set(field, std::iter::once(Value::Number(number)));
+    }
+
     /// Replaces all values of a field by these texts or encoded messages.
     pub fn set_bytes(&mut self, field: u32, all: impl IntoIterator<Item = impl Into<Vec<u8>>>) {
         self.set(field, all.into_iter().map(|bytes| Value::Bytes(Cow::Owned(bytes.into()))));

@@ -67,6 +67,18 @@ fn lost_data_is_noticed() -> Result<()> {
 }
 
 #[test]
+fn mappings_at_different_offsets_survive_migration_and_restore() -> Result<()> {
+    with("offset", TWO, |cluster| {
+        start(cluster, include_str!("offset.py"), json!({ "verify": "contents" }))?;
+        cluster.moved(TASK, &nodes(cluster)?.1)?;
+        checks_pass(cluster, 2)?;
+        cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
+        cluster.ctl(&["checkpoint", "restore", "saved", "--wait"])?;
+        checks_pass(cluster, 2)
+    })
+}
+
+#[test]
 #[ignore = "takes about half an hour"]
 fn campaign_append() -> Result<()> {
     campaign("append", include_str!("append.py"), (2, 500), "state")
