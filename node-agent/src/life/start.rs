@@ -106,7 +106,7 @@ pub(crate) async fn prepare(
 
     clear(life, id, Rest::Discard).await?;
     life.reach.guarded(id, task).await?;
-    let verify = verification(life, connections).await;
+    let verify = verification(life).await;
     // An init container has ended by now. Only its logs will come.
     for Plan { member, bundle: made, .. } in
         plans(life, id, task, Contents::Arriving).await?.into_iter().filter(|plan| !plan.is_init)
@@ -127,13 +127,8 @@ pub(crate) async fn prepare(
     failpoint::reach(&life.machine.config.name, "target-prepared").await
 }
 
-/// A restored checkpoint isn't compared: it is meant to differ, in its name, its address and its connections.
-async fn verification(life: &Life, connections: Connections) -> Verify {
-    match connections {
-        Connections::Close => Verify::Security,
-        Connections::Keep => {
-            let carrying = failpoint::reach(&life.machine.config.name, "target-carrying").await;
-            carrying.map_or(Verify::WithoutCarrying, |()| life.machine.config.migration.verify)
-        }
-    }
+/// Migrations and restored checkpoints are verified alike.
+async fn verification(life: &Life) -> Verify {
+    let carrying = failpoint::reach(&life.machine.config.name, "target-carrying").await;
+    carrying.map_or(Verify::WithoutCarrying, |()| life.machine.config.migration.verify)
 }

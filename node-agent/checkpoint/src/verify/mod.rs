@@ -37,7 +37,7 @@ use crate::dump::DumpSpec;
 use crate::freezer::Freezer;
 use crate::guard::Tightened;
 use crate::manifest::StdioPipes;
-use crate::restore::RestoreSpec;
+use crate::restore::{Connections, RestoreSpec};
 use container::{Container, Meanwhile, Side};
 use contents::Contents;
 pub(crate) use contents::FILE as CONTENTS_FILE;
@@ -201,8 +201,16 @@ impl Expected {
         if !self.is_compared(*verify) {
             return Ok(());
         }
+        // A restored checkpoint's connections are closed on purpose.
+        let is_closed = |difference: &Difference<'_>| {
+            spec.connections == Connections::Close
+                && matches!(difference.row, Row::Sockets | Row::Queues | Row::SocketOptions)
+                && look::sockets::was_connection(had, difference.subject)
+        };
         let is_unwanted = |difference: &Difference<'_>| {
-            !difference.is_rounding() && !tightened.iter().any(|one| difference.is_due_to(one))
+            !difference.is_rounding()
+                && !is_closed(difference)
+                && !tightened.iter().any(|one| difference.is_due_to(one))
         };
         let completed = early.map(|early| {
             let mut look = early.end()?;

@@ -78,6 +78,35 @@ fn mappings_at_different_offsets_survive_migration_and_restore() -> Result<()> {
     })
 }
 
+/// CRIU loses the timer slack. The connection is closed by every restore, and must not count as a difference.
+const TUNED: &str = "
+import ctypes, socket, time
+ctypes.CDLL(None).prctl(29, 1234)
+server = socket.create_server(('', 7000))
+client = socket.create_connection(('127.0.0.1', 7000))
+served = server.accept()[0]
+while True: print('good 0' if ctypes.CDLL(None).prctl(30) == 1234 else 'BAD slack'), time.sleep(0.1)";
+
+#[test]
+fn a_restored_checkpoint_is_verified() -> Result<()> {
+    with("restored", Size { schedulers: 1, nodes: 1 }, |cluster| {
+        start(cluster, TUNED, json!({}))?;
+        let node = cluster.running(TASK)?.node;
+        cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
+        // The first attempt doesn't give the slack back. The second does.
+        let _loss = cluster.failpoint(&node, Point::TargetCarrying, Action::Fail)?;
+        cluster.ctl(&["checkpoint", "restore", "saved"])?;
+        wait::until("the restore", SOON, || {
+            Ok(cluster.events()?.into_iter().find(|event| event.reason == "Restored"))
+        })?;
+        ensure!(
+            cluster.log(&node)?.contains("would change the task: tuning of process 1"),
+            "nothing was compared"
+        );
+        checks_pass(cluster, 1)
+    })
+}
+
 #[test]
 #[ignore = "takes about half an hour"]
 fn campaign_append() -> Result<()> {

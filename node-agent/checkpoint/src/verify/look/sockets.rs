@@ -17,6 +17,7 @@ use crate::verify::options::{self, Socket};
 use crate::verify::snapshot::{Snapshot, Subject, words};
 use crate::verify::{Row, multicast, peers, socket_files};
 
+const KIND: &str = "family, type and protocol";
 pub(in crate::verify) const BACKLOG: &str = "the backlog";
 
 /// Events of poll(2), and what they mean.
@@ -39,12 +40,7 @@ pub(super) fn note(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let (subject, socket) = (object.holder.subject(), Socket::of(fd.as_fd())?);
-    into.note(
-        Row::Sockets,
-        subject,
-        "family, type and protocol",
-        words([socket.family, socket.kind, socket.protocol]),
-    );
+    into.note(Row::Sockets, subject, KIND, words([socket.family, socket.kind, socket.protocol]));
     options::note(&socket, subject, around.container.side, into);
     if socket.family == libc::AF_UNIX {
         peers::note(&socket, subject, around.container, into)?;
@@ -58,6 +54,17 @@ pub(super) fn note(
     } else {
         Ok(())
     }
+}
+
+/// Whether a descriptor was a TCP socket other than a listener.
+pub(in crate::verify) fn was_connection(had: &Snapshot, subject: Subject) -> bool {
+    let is_tcp = |kind: &str| {
+        [libc::AF_INET, libc::AF_INET6]
+            .iter()
+            .any(|family| kind == words([*family, libc::SOCK_STREAM, libc::IPPROTO_TCP]))
+    };
+    had.value(Row::Sockets, subject, KIND).is_some_and(is_tcp)
+        && had.value(Row::Sockets, subject, BACKLOG).is_none()
 }
 
 fn note_unix(
