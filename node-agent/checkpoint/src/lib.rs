@@ -52,7 +52,7 @@ pub mod verify;
 mod vfork;
 #[cfg(target_arch = "x86_64")]
 mod vmas;
-mod watches;
+pub mod watches;
 pub mod withhold;
 
 pub use checksums::{Checksums, ContentsDiffer};

@@ -10,7 +10,9 @@ use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, major, minor, openat2, statat};
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, major, makedev, minor, openat2, statat,
+};
 
 use crate::freezer::Freezer;
 
@@ -30,6 +32,17 @@ pub(crate) fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
     }
     let root = PathBuf::from(format!("/proc/{init}/root"));
     directory(CWD, &root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
+}
+
+/// The devices on which these processes watch files, as stat(2) numbers them.
+///
+/// While a file system is being frozen or thawed, the kernel leaves the file handles out of its watches in `fdinfo`
+/// (`show_mark_fhandle` can't get the superblock's lock), and CRIU fails to parse them. So don't do that during a dump.
+#[must_use]
+pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
+    let devices =
+        pids.iter().flat_map(|pid| watched_by(*pid)).filter_map(|(device, _)| u32::try_from(device).ok());
+    devices.map(|device| makedev(device >> 20, device & 0xf_ffff)).collect()
 }
 
 /// The files that one process watches.
@@ -131,6 +144,8 @@ mod tests {
         let watching = inotify::init(inotify::CreateFlags::CLOEXEC).unwrap();
         inotify::add_watch(&watching, &below, inotify::WatchFlags::CREATE).unwrap();
         let inode = fs::metadata(&below).unwrap().ino();
+        let device = fs::metadata(&below).unwrap().dev();
+        assert!(watched_devices(&[std::process::id().cast_signed()]).contains(&device));
         let own: BTreeSet<Inode> = watched_by(std::process::id().cast_signed());
         let watched: BTreeSet<Inode> = own.into_iter().filter(|(_, number)| *number == inode).collect();
         assert_eq!(watched.len(), 1);

@@ -133,11 +133,13 @@ impl Trees {
             }
         }
         self.send_frozen()?;
-        let volumes = self.finish_volumes()?;
+        // CRIU can't read a watch while its file system is being frozen, so watched volumes are frozen after the dump.
+        let is_watched = self.volumes.are_watched_by(&self.pids()?);
+        let volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
         let took = began.elapsed();
         // If the dump takes long, CRIU may be waiting to write to a volume: it gives files a name that have lost theirs.
         let waits = dumping.recv_timeout(DUMP_PATIENCE) == Err(RecvTimeoutError::Timeout);
-        let volumes = Some(volumes).filter(|_| !waits);
+        let volumes = volumes.filter(|_| !waits);
         Ok(SentTrees { trees: self, volumes, began_us, took })
     }
 
@@ -179,7 +181,7 @@ impl Trees {
 #[derive(Debug)]
 pub(super) struct SentTrees {
     pub(super) trees: Trees,
-    /// The frozen volumes; none if CRIU may have written to them since.
+    /// The frozen volumes; none if they are still to be frozen, or CRIU may have written to them since.
     pub(super) volumes: Option<Vec<Frozen>>,
     /// When sending the rest began, in Unix µs.
     pub(super) began_us: u64,

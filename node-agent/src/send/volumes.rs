@@ -9,8 +9,10 @@ use crate::instance::volumes;
 use crate::transfer::{Archive, Outbox, TreeChecksums};
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Checksums;
+use container_checkpoint::watches::watched_devices;
 use container_volume::{Frozen, Source, freeze};
 use dray_model::ids::InstanceId;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -59,6 +61,15 @@ impl Volumes {
             writer.finish()?;
         }
         Ok(())
+    }
+
+    /// Whether one of these processes has an inotify watch in a volume.
+    pub(super) fn are_watched_by(&self, pids: &[i32]) -> bool {
+        if self.0.is_empty() {
+            return false;
+        }
+        let watched = watched_devices(pids);
+        self.0.iter().any(|volume| volume.files.metadata().is_ok_and(|root| watched.contains(&root.dev())))
     }
 
     /// Sends the rest of volumes to which nobody writes any more. They stay frozen as long as what this returns is kept.

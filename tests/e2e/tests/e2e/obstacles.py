@@ -228,6 +228,21 @@ def dotnet_watch():
     assert libc.inotify_add_watch(libc.inotify_init(), b"/usr", IN_MODIFY | IN_EXCL_UNLINK) > 0
 
 
+def busy_watch():
+    """Watches directories of its volume, and writes there, so that freezing the volume takes a while."""
+    os.mkdir("/data/conf")
+    for _ in range(100):
+        watching = libc.inotify_init()
+        assert libc.inotify_add_watch(watching, b"/data/conf", 2) > 0
+    log = os.open("/data/log", os.O_WRONLY | os.O_CREAT)
+    for number in itertools.count():
+        os.pwrite(log, os.urandom(100_000), number % 50 * 100_000)
+        with open("/data/conf/file", "w") as file:
+            file.write("x")
+        assert select.select([watching], [], [], 5)[0] and os.read(watching, 4096)
+        yield
+
+
 def replaced_link():
     os.remove("/dev/stdout"), os.symlink("/proc/1/fd/1", "/dev/stdout")
 

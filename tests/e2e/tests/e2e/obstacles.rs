@@ -61,6 +61,18 @@ fn the_comparison_lets_everyday_programs_move() -> Result<()> {
     })
 }
 
+#[test]
+fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
+    with("watch", TWO, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "watch", &["busy_watch"])?;
+        for _ in 0..4 {
+            cluster.moved(task, &nodes(cluster, task)?.1)?;
+        }
+        goes_on(cluster, task)
+    })
+}
+
 /// Functions of `obstacles.py`, and what the dry run says of each.
 const REFUSED: [(&str, &str); 14] = [
     ("no_files", "its limit of 0 open files"),
