@@ -37,6 +37,10 @@ pub(crate) fn check(freezer: &Freezer) -> Result<(), Refused> {
     let Some(program) = prepare() else { return Ok(()) };
     for pid in freezer.pids().map_err(|error| refusal(&error))? {
         if let Some(what) = find(program, pid).map_err(|error| refusal(&error))? {
+            // A thread that has exited has no registers left, and only looks like one in 32-bit mode.
+            if let Some(blocker) = crate::preflight::zombies::with_threads(&[pid]) {
+                return Err(Refused::because(blocker.to_string()));
+            }
             let process = crate::preflight::facts::name(pid);
             return Err(Refused::because(format!("{process} {what}, which CRIU can't save safely")));
         }

@@ -20,7 +20,7 @@ mod judge;
 mod report;
 mod several;
 mod target;
-mod zombies;
+pub(crate) mod zombies;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -72,6 +72,9 @@ pub enum PreflightError {
 /// When the container has ended, or can't be looked at.
 pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
     lasting(|| {
+        if let Some(report) = without_main_thread(freezer)? {
+            return Ok(report);
+        }
         let mut facts = gather(init, freezer)?;
         add_slow_facts(&mut facts, freezer).map_err(|cause| PreflightError::Init { init, cause })?;
         Ok(report(&facts, mounts))
@@ -84,7 +87,12 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Repor
 /// # Errors
 /// When the container has ended, or can't be looked at.
 pub fn glance(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
-    Ok(report(&gather(init, freezer)?, mounts))
+    without_main_thread(freezer)?.map_or_else(|| Ok(report(&gather(init, freezer)?, mounts)), Ok)
+}
+
+fn without_main_thread(freezer: &Freezer) -> Result<Option<Report>, PreflightError> {
+    let found = zombies::with_threads(&freezer.pids()?);
+    Ok(found.map(|blocker| Report { blockers: vec![blocker], ..Report::default() }))
 }
 
 /// Repeats [`glance`], and reports the obstacles that last.

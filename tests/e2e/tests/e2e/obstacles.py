@@ -243,6 +243,18 @@ def busy_watch():
         yield
 
 
+def open_namespaces():
+    kinds = ["net", "uts", "ipc", "mnt", "pid", "user"]
+    opened = {kind: os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in kinds}
+    while True:
+        assert all(os.readlink(f"/proc/self/fd/{fd}") == os.readlink(f"/proc/self/ns/{kind}") for kind, fd in opened.items())
+        yield
+
+
+def exited_main_thread():
+    child(lambda: threading.Thread(target=time.sleep, args=[9999]).start() or libc.syscall(60, 0))
+
+
 def replaced_link():
     os.remove("/dev/stdout"), os.symlink("/proc/1/fd/1", "/dev/stdout")
 

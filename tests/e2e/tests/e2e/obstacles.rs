@@ -51,6 +51,7 @@ fn the_comparison_lets_everyday_programs_move() -> Result<()> {
             "replaced_link",
             "socket_behind_link",
             "unused_fifo",
+            "open_namespaces",
         ];
         let task = &start(cluster, "usual", &cases)?;
         for _there_and_back in 0..2 {
@@ -97,6 +98,7 @@ fn obstacles_are_named_before_the_freeze() -> Result<()> {
         cluster.import("python")?;
         dry_run_names(cluster, "all", &REFUSED)?;
         dry_run_names(cluster, "jail", &[("changed_root", "has changed its root to /tmp")])?;
+        dry_run_names(cluster, "headless", &[("exited_main_thread", "its main thread has exited")])?;
         let task = &start(cluster, "late", &["late_ghost"])?;
         let shell = ["exec", task, "--", "sh", "-c"];
         let mut exec = comes_during_the_copy(cluster, task, "from outside (exec)", || {

@@ -15,6 +15,8 @@ pub enum Condition {
     ChangedRoot(PathBuf),
     /// The process shares its address space with another process.
     SharedMemory,
+    /// The process's main thread has exited, and other threads run on. CRIU can't save that.
+    MainThreadExited,
     /// This other process of the container traces the process.
     TracedWithin(Name),
     /// More than so many signals wait. CRIU's time to read them grows with the square of their number.
@@ -38,6 +40,9 @@ impl fmt::Display for Condition {
         match self {
             Self::ChangedRoot(root) => write!(f, "has changed its root to {}", root.display()),
             Self::SharedMemory => f.write_str("shares all of its memory with another process (CLONE_VM)"),
+            Self::MainThreadExited => {
+                f.write_str("runs on although its main thread has exited (pthread_exit)")
+            }
             Self::TracedWithin(tracer) => write!(f, "is being traced by {tracer} of the container"),
             Self::QueuedSignals(most) => {
                 write!(f, "has queued signals, and its user has more than {most} of them")
@@ -67,6 +72,7 @@ impl Condition {
         match self {
             Self::ChangedRoot(_) => "start the program as a child of a shell, or of an init such as tini",
             Self::SharedMemory => "wait until one of them has ended, or let the program use threads",
+            Self::MainThreadExited => "let the main thread wait for the others",
             Self::TracedWithin(_) => "detach the debugger",
             Self::QueuedSignals(_) => "let the program take its signals",
             Self::NoDescriptors(_) => {

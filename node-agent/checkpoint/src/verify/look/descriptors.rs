@@ -22,6 +22,9 @@ const LASTING_FLAGS: i32 = libc::O_ACCMODE
 /// The events that epoll adds to each watch. A one-shot watch loses them when it fires, and CRIU adds them again.
 const ALWAYS_WATCHED: u32 = (libc::EPOLLERR | libc::EPOLLHUP).cast_unsigned();
 
+/// The kinds of namespaces (namespaces(7)).
+const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
+
 /// Notes the descriptors `fds`. Returns those whose objects have more to tell.
 pub(super) fn note(
     process: Process,
@@ -35,7 +38,13 @@ pub(super) fn note(
         let (holder, name) = (Holder { process: process.id, fd }, fd.to_string());
         let link = links.link(&name)?;
         let numbered = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
-        into.note(Row::Descriptors, holder.subject(), OBJECT, numbered.unwrap_or(&link));
+        let namespace = namespace(dir, &link);
+        into.note(
+            Row::Descriptors,
+            holder.subject(),
+            OBJECT,
+            numbered.or(namespace.as_deref()).unwrap_or(&link),
+        );
         // A terminal that was opened by `TIOCGPTPEER` shows that call's `O_CLOEXEC` for ever, whatever its descriptor has.
         let lasting =
             if link.starts_with("/dev/pts/") { LASTING_FLAGS & !libc::O_CLOEXEC } else { LASTING_FLAGS };
@@ -45,6 +54,13 @@ pub(super) fn note(
         }
     }
     Ok(objects)
+}
+
+/// Describes a link such as `net:[4026532288]` without its inode number, which is another one on the target.
+fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
+    let (kind, _) = link.split_once(":[").filter(|(kind, _)| NAMESPACES.contains(kind))?;
+    let is_own = dir.link(&format!("ns/{kind}")).is_ok_and(|own| own == link);
+    Some(format!("{} {kind} namespace", if is_own { "its own" } else { "another" }))
 }
 
 /// Returns the descriptor's flags.
