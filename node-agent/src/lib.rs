@@ -146,6 +146,7 @@ async fn serve(config: Config) -> Result<()> {
         transfers: transfers.watch(),
         discarded_volumes: volumes.discarded.subscribe(),
         copied_volumes: volumes.copied.subscribe(),
+        disk_pressure: volumes.disk_pressure.subscribe(),
     };
     let follower = leader::Agent { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
     let finding = places::keep(machine.clone(), node.clone(), catalog.clone());

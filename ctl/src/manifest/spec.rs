@@ -197,6 +197,10 @@ struct VolumeMount {
     copies: u32,
     #[serde(default = "spec::VolumeMount::default_copy_every", with = "duration")]
     copy_every: Duration,
+    #[serde(default, with = "job_policy::optional", skip_serializing_if = "Option::is_none")]
+    max_lag: Option<Duration>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reserve: Option<MemoryBytes>,
     #[serde(default, skip_serializing_if = "is_default")]
     from_image: bool,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -557,6 +561,8 @@ mod tests {
                 from_image: true,
                 read_only: true,
                 copy_every: Duration::from_secs(10),
+                max_lag: Some(Duration::from_secs(120)),
+                reserve: Some(MemoryBytes(16 << 20)),
             }],
             host_paths: vec![spec::HostPath {
                 path: "/srv/photos".into(),

@@ -46,6 +46,7 @@ impl ApiObject for wire::Node {
             draining: self.draining,
             deleting: self.deleting,
             silent: self.silent,
+            disk_pressure: self.disk_pressure,
             capacity: self.capacity.as_ref().into(),
             used: self.used.as_ref().into(),
             tasks: self.tasks,
@@ -125,6 +126,9 @@ fn status(node: &wire::Node) -> String {
     } else if node.cordoned {
         status.push_str(",Cordoned");
     }
+    if node.disk_pressure {
+        status.push_str(",DiskPressure");
+    }
     status
 }
 
@@ -146,6 +150,8 @@ struct NodeView<'a> {
     deleting: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     silent: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    disk_pressure: bool,
     capacity: AmountsView,
     used: AmountsView,
     tasks: u32,

@@ -3,7 +3,7 @@
 use super::{Answer, ApiObject, Cells, Facts, Kind};
 use crate::client::ANSWER_BYTES;
 use crate::output::describe::{fields, when};
-use crate::output::text::{age, rfc3339};
+use crate::output::text::{age, bytes, rfc3339};
 use dray_model::MemoryBytes;
 use dray_proto::v1::volumes_client::VolumesClient;
 use dray_proto::v1::{self as wire, DeleteVolumeRequest, ListRequest};
@@ -14,7 +14,7 @@ impl ApiObject for wire::Volume {
     fn facts() -> Facts {
         Facts {
             names: ["volume", "volumes", "vol"],
-            columns: &["NAME", "SIZE", "NODE", "USED BY", "COPY", "AGE"],
+            columns: &["NAME", "SIZE", "USED", "INODES", "NODE", "USED BY", "COPY", "AGE"],
             wide_columns: &["DIRECTORY"],
             parts: &[],
             latest: usize::MAX,
@@ -46,7 +46,25 @@ impl ApiObject for wire::Volume {
                 node,
                 at: Some(self.copy_ms).filter(|ms| *ms > 0).map(rfc3339),
                 directory: &self.copy_dir,
+                in_sync: self.replica_in_sync,
             }),
+            retired_replica: self.retired_replica.as_ref().map(|replica| CopyView {
+                node: &replica.node,
+                at: Some(rfc3339(replica.at_ms)),
+                directory: &replica.dir,
+                in_sync: false,
+            }),
+            replication_error: &self.replication_error,
+            reserved_bytes: self.reserved_bytes,
+            usage: self.usage.map(|usage| UsageView {
+                size_bytes: usage.size_bytes,
+                used_bytes: usage.used_bytes,
+                free_bytes: usage.free_bytes,
+                used_inodes: usage.used_inodes,
+                free_inodes: usage.free_inodes,
+            }),
+            destination: &self.destination,
+            project: &self.project,
         }
     }
 
@@ -57,7 +75,9 @@ impl ApiObject for wire::Volume {
     fn cells(&self, now_ms: u64) -> Cells {
         let narrow = vec![
             self.name.clone(),
-            MemoryBytes(self.size_bytes).to_string(),
+            size(self),
+            self.usage.map(|usage| used(usage.used_bytes, usage.free_bytes, bytes)).unwrap_or_default(),
+            self.usage.map(|usage| percent(usage.used_inodes, usage.free_inodes)).unwrap_or_default(),
             self.node.clone(),
             self.task.clone(),
             self.copy(now_ms),
@@ -73,11 +93,25 @@ impl ApiObject for wire::Volume {
         };
         Ok(fields(&[
             ("Name", self.name.clone()),
-            ("Size", MemoryBytes(self.size_bytes).to_string()),
+            ("Size", size(self)),
+            ("Reserved", MemoryBytes(self.reserved_bytes).to_string()),
+            (
+                "Used",
+                self.usage.map(|usage| used(usage.used_bytes, usage.free_bytes, bytes)).unwrap_or_default(),
+            ),
+            (
+                "Inodes",
+                self.usage
+                    .map(|usage| used(usage.used_inodes, usage.free_inodes, |n| n.to_string()))
+                    .unwrap_or_default(),
+            ),
             ("Node", self.node.clone()),
+            ("Moving to", self.destination.clone()),
+            ("Project", self.project.clone()),
             ("Directory", format!("volumes/{} in the node's data directory", self.dir)),
             ("Used by", used_by),
             ("Second copy", self.copy(now_ms)),
+            ("Behind because", self.replication_error.clone()),
             ("Created", when(self.created_ms, now_ms)),
         ]))
     }
@@ -112,16 +146,59 @@ struct VolumeView<'a> {
     directory: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     copy: Option<CopyView<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retired_replica: Option<CopyView<'a>>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    replication_error: &'a str,
+    reserved_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    usage: Option<UsageView>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    destination: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    project: &'a str,
+}
+
+/// How full a volume is.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct UsageView {
+    size_bytes: u64,
+    used_bytes: u64,
+    free_bytes: u64,
+    used_inodes: u64,
+    free_inodes: u64,
+}
+
+/// The size that a volume has, and the one that it should have if it couldn't be enlarged yet.
+fn size(volume: &wire::Volume) -> String {
+    let wanted = MemoryBytes(volume.size_bytes);
+    match volume.usage.filter(|usage| usage.size_bytes < wanted.0) {
+        Some(usage) => format!("{} ({wanted} pending)", MemoryBytes(usage.size_bytes)),
+        None => wanted.to_string(),
+    }
+}
+
+fn used(used: u64, free: u64, text: fn(u64) -> String) -> String {
+    format!("{} ({})", text(used), percent(used, free))
+}
+
+/// Rounded up, as by `df`.
+fn percent(used: u64, free: u64) -> String {
+    format!("{}%", used.saturating_mul(100).div_ceil(used.saturating_add(free).max(1)))
 }
 
 /// The second copy of a volume.
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct CopyView<'a> {
     node: &'a str,
     /// Not set as long as there is nothing yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     at: Option<String>,
     directory: &'a str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    in_sync: bool,
 }
 
 /// Says where the second copy of a volume is, and how old.
@@ -131,10 +208,19 @@ trait Copied {
 
 impl Copied for wire::Volume {
     fn copy(&self, now_ms: u64) -> String {
-        match (self.copy_node.as_str(), self.copy_ms) {
-            ("", _) => String::new(),
-            (node, 0) => format!("{node}, is being made"),
-            (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
+        let current = match (self.copy_node.as_str(), self.copy_ms) {
+            ("", _) => None,
+            (node, 0) => Some(format!("{node}, is being made")),
+            (node, _) if self.replica_in_sync => Some(format!("{node}, in sync")),
+            (node, ms) => Some(format!("{node}, {} old", age(ms, now_ms))),
+        };
+        let retired =
+            self.retired_replica.iter().map(|one| format!("{}, {} old", one.node, age(one.at_ms, now_ms)));
+        let replicas = current.into_iter().chain(retired).collect::<Vec<_>>().join("; ");
+        match (self.replication_error.is_empty(), replicas.is_empty()) {
+            (true, _) => replicas,
+            (false, true) => "none (failing)".into(),
+            (false, false) => format!("{replicas} (failing)"),
         }
     }
 }

@@ -332,6 +332,16 @@ fn volumes() -> Vec<Object> {
         copy_node: "node-3".into(),
         copy_ms: NOW_MS - 42_000,
         copy_dir: "db-0.data.1700000000000@c-90".into(),
+        replication_error: "failed to replicate to node-3: No space left on device".into(),
+        reserved_bytes: 10 << 30,
+        usage: Some(wire::VolumeUsage {
+            size_bytes: 4 << 30,
+            used_bytes: 1 << 30,
+            free_bytes: 3 << 30,
+            used_inodes: 1000,
+            free_inodes: 0,
+        }),
+        ..Default::default()
     };
     let left = wire::Volume {
         name: "db-0/data.1".into(),
@@ -341,6 +351,8 @@ fn volumes() -> Vec<Object> {
         copy_node: String::new(),
         copy_ms: 0,
         copy_dir: String::new(),
+        replication_error: String::new(),
+        usage: None,
         ..used.clone()
     };
     vec![Object::Volume(used), Object::Volume(left)]

@@ -63,9 +63,43 @@ impl Rules {
     }
 }
 
+/// Whether a node is short of disk space. Pressure begins below the reserve, and ends only a quarter above it, so that it doesn't flap.
+pub fn is_under_pressure(was_under_pressure: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
+    let margin_bytes = if was_under_pressure { reserve_bytes / 4 } else { 0 };
+    free_bytes < reserve_bytes.saturating_add(margin_bytes)
+}
+
+/// How large the ballast file should be: disk space that the agent holds, and gives up so that a task can leave a full disk.
+/// `None`: it stays as it is.
+pub fn ballast_bytes(is_task_leaving: bool, free_bytes: u64, reserve_bytes: u64) -> Option<u64> {
+    if is_task_leaving && free_bytes < reserve_bytes {
+        return Some(0);
+    }
+    // No more than the margin, and only if that is free: creating the file must not cause pressure.
+    (!is_under_pressure(true, free_bytes, reserve_bytes)).then_some((reserve_bytes / 4).min(64 << 20))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ballast_is_given_up_for_a_migration_and_never_causes_pressure() {
+        for (is_leaving, free_bytes, expected) in
+            [(true, 0, Some(0)), (false, 0, None), (false, 124, None), (false, 125, Some(25))]
+        {
+            assert_eq!(ballast_bytes(is_leaving, free_bytes, 100), expected, "{is_leaving} {free_bytes}");
+        }
+    }
+
+    #[test]
+    fn disk_pressure_ends_later_than_it_begins() {
+        for (before, free_bytes, expected) in
+            [(false, 100, false), (false, 99, true), (true, 124, true), (true, 125, false)]
+        {
+            assert_eq!(is_under_pressure(before, free_bytes, 100), expected, "{before} {free_bytes}");
+        }
+    }
 
     #[test]
     fn only_who_takes_too_much_is_ended() {

@@ -13,7 +13,7 @@ use crate::machine::Machine;
 use crate::transfer::Watched;
 use agent_core::Reports;
 use dray_model::VolumeDir;
-use dray_model::assignment::ImageReport;
+use dray_model::assignment::{ImageReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,8 +32,10 @@ pub(crate) struct News {
     pub(crate) transfers: watch::Receiver<BTreeMap<MigrationId, Watched>>,
     /// The volumes that this node has removed, as it was told.
     pub(crate) discarded_volumes: watch::Receiver<BTreeSet<VolumeDir>>,
-    /// The second copies of volumes that got a new state, with the time of that state.
-    pub(crate) copied_volumes: watch::Receiver<BTreeMap<VolumeDir, u64>>,
+    /// How the last update of each replica ended.
+    pub(crate) copied_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
+    /// Whether the disk is nearly full, once that is known.
+    pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
 }
 
 /// The parts of the agent that a session works with.

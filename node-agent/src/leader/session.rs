@@ -12,7 +12,7 @@ use agent_core::Reports;
 use agent_core::report::files;
 use anyhow::{Context as _, Result, bail};
 use container_runtime::boot_ms;
-use dray_model::assignment::{Assignment, AssignmentDiff, CopyReport, ImageReport};
+use dray_model::assignment::{Assignment, AssignmentDiff, CopyReport, ImageReport, ReplicationOutcome};
 use dray_model::ids::CheckpointName;
 use dray_model::{LogPosition, VolumeDir};
 use dray_proto::search::{Attached, Search, SearchError};
@@ -83,7 +83,7 @@ struct Session {
     /// The removed volumes that the leader was told of.
     sent_volumes: BTreeSet<VolumeDir>,
     /// The states of second copies that the leader was told of.
-    sent_copies: BTreeMap<VolumeDir, u64>,
+    sent_copies: BTreeMap<VolumeDir, ReplicationOutcome>,
     /// The heartbeats that aren't acknowledged yet: by number, when each was sent.
     beats: BTreeMap<u64, u64>,
     sequence: u64,
@@ -134,41 +134,47 @@ impl Session {
         self.news.checkpoints.mark_changed();
         self.news.discarded_volumes.mark_changed();
         self.news.copied_volumes.mark_changed();
+        self.news.disk_pressure.mark_changed();
         loop {
             tokio::select! {
-                           // Nothing is lost when another arm is faster: the next message and each change are still there when
-                           // they are asked for again, and a tick that was missed comes at once.
-                           received = self.incoming.message() => match received? {
-                               Some(SchedulerMessage { message: Some(message) }) => self.take_in(message).await?,
-                               Some(SchedulerMessage { message: None }) => {}
-                               None => return Ok(()),
-                           },
-                           _ = beat.tick() => self.beat().await?,
-                           _ = look.tick() => {
-            self.report_progress().await?;
-            self.report_warnings().await?;
+                // Nothing is lost when another arm is faster: the next message and each change are still there when
+                // they are asked for again, and a tick that was missed comes at once.
+                received = self.incoming.message() => match received? {
+                    Some(SchedulerMessage { message: Some(message) }) => self.take_in(message).await?,
+                    Some(SchedulerMessage { message: None }) => {}
+                    None => return Ok(()),
+                },
+                _ = beat.tick() => self.beat().await?,
+                _ = look.tick() => {
+                    self.report_progress().await?;
+                    self.report_warnings().await?;
+                }
+                changed = self.news.reports.changed() => {
+                    changed?;
+                    self.report().await?;
+                }
+                changed = self.news.images.changed() => {
+                    changed?;
+                    self.report_images().await?;
+                }
+                changed = self.news.checkpoints.changed() => {
+                    changed?;
+                    self.report_kept().await?;
+                }
+                changed = self.news.discarded_volumes.changed() => {
+                    changed?;
+                    self.report_volumes().await?;
+                }
+                changed = self.news.copied_volumes.changed() => {
+                    changed?;
+                    self.report_copies().await?;
+                }
+                changed = self.news.disk_pressure.changed() => {
+                    changed?;
+                    let disk_pressure = *self.news.disk_pressure.borrow_and_update();
+                    self.send(ToScheduler::Report(Report { disk_pressure, ..Report::default() })).await?;
+                }
             }
-                           changed = self.news.reports.changed() => {
-                               changed?;
-                               self.report().await?;
-                           }
-                           changed = self.news.images.changed() => {
-                               changed?;
-                               self.report_images().await?;
-                           }
-                           changed = self.news.checkpoints.changed() => {
-                               changed?;
-                               self.report_kept().await?;
-                           }
-                           changed = self.news.discarded_volumes.changed() => {
-                               changed?;
-                               self.report_volumes().await?;
-                           }
-                           changed = self.news.copied_volumes.changed() => {
-                               changed?;
-                               self.report_copies().await?;
-                           }
-                       }
         }
     }
 
@@ -283,9 +289,10 @@ impl Session {
 
     async fn report_copies(&mut self) -> Result<()> {
         let now = self.news.copied_volumes.borrow_and_update().clone();
-        let new = now.iter().filter(|(dir, at_ms)| self.sent_copies.get(*dir) != Some(at_ms));
-        let copies: Vec<_> =
-            new.map(|(dir, at_ms)| CopyReport { dir: dir.clone(), at_ms: *at_ms }.into()).collect();
+        let new = now.iter().filter(|(dir, outcome)| self.sent_copies.get(*dir) != Some(outcome));
+        let copies: Vec<_> = new
+            .map(|(dir, outcome)| CopyReport { dir: dir.clone(), outcome: outcome.clone() }.into())
+            .collect();
         if !copies.is_empty() {
             self.send(ToScheduler::Report(Report { copies, ..Report::default() })).await?;
         }

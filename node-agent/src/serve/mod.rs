@@ -40,9 +40,9 @@ use dray_proto::v1::{
     CopyVolumeRequest, CopyVolumeResponse, ExecRequest, ExecResponse, ExportVolumeRequest,
     FetchCheckpointRequest, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
     ImportCheckpointResponse, ImportImageRequest, ImportImageResponse, LogsRequest, LogsResponse,
-    MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest, PagesResponse,
-    PreflightRequest, PreflightResponse, StoreVolumeRequest, StoreVolumeResponse, TaskConnections,
-    VolumeChunk,
+    MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest,
+    OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse, StoreVolumeRequest,
+    StoreVolumeResponse, TaskConnections, VolumeChunk,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -210,8 +210,19 @@ impl Peer for Agent {
         request: Request<ExportVolumeRequest>,
     ) -> Result<Response<Self::ExportVolumeStream>, Status> {
         scheduler(&request)?;
-        let dir = volumes::named(&request.get_ref().dir).map_err(|error| failed(&error))?;
-        Ok(Response::new(volumes::export(self.volumes.clone(), dir)))
+        let dirs = request.into_inner().dirs.into_iter().map(|(name, dir)| Ok((name, volumes::named(&dir)?)));
+        let dirs = dirs.collect::<Result<_>>().map_err(|error| failed(&error))?;
+        Ok(Response::new(volumes::export(self.volumes.clone(), dirs)))
+    }
+
+    async fn measure_volumes(
+        &self,
+        request: Request<MeasureVolumesRequest>,
+    ) -> Result<Response<MeasureVolumesResponse>, Status> {
+        scheduler(&request)?;
+        let dirs = request.into_inner().dirs;
+        let measured = self.machine.blocking(move |machine| Ok(volumes::measure(machine, dirs))).await;
+        measured.map(Response::new).map_err(|error| failed(&error))
     }
 
     async fn import_volume(

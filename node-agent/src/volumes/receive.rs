@@ -1,61 +1,84 @@
-//! Keeps second copies of volumes that other nodes have.
+//! Keeps replicas of consistency groups that other nodes have.
 
 use super::Volumes;
+use super::chunks::chunk_reader;
+use super::snapshot::read_snapshot;
 use crate::instance::copy_dir;
-use anyhow::{Context as _, Result, bail};
-use bytes::Bytes;
+use anyhow::{Context as _, Result, ensure};
 use container_volume::SecondCopy;
-use dray_model::assignment::{Assignment, VolumeDuty};
+use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeDuty};
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::v1::copy_volume_request::Message;
 use dray_proto::v1::copy_volume_response::Message as Answer;
-use dray_proto::v1::{CopyVolumeRequest, CopyVolumeResponse, VolumeSums};
-use std::io::{Error, Read};
+use dray_proto::v1::{CopyVolumeRequest, CopyVolumeResponse, ReplicaMember, VolumeSums};
+use std::io::BufRead;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 type Answers = mpsc::Sender<Result<CopyVolumeResponse, Status>>;
 
-/// Takes the changes of a volume from the node that has it, as long as that node sends any.
+/// The replica of one volume, as the assignment allows it.
+#[derive(Debug, Clone)]
+struct KeptReplica {
+    dir: VolumeDir,
+    size_bytes: u64,
+    idle_generation: Option<u64>,
+}
+
+/// Takes snapshots of a group from the node that has it, as long as that node sends any.
 pub(crate) async fn receive(
     volumes: Volumes,
     source: NodeName,
     mut requests: Streaming<CopyVolumeRequest>,
 ) -> Result<ReceiverStream<Result<CopyVolumeResponse, Status>>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
-    let Some(Message::Dir(dir)) = first else {
-        return Err(Status::invalid_argument("the first message must name the copy"));
+    let Some(Message::Group(group)) = first else {
+        return Err(Status::invalid_argument("the first message must name the replicas"));
     };
-    let dir: VolumeDir = dir.parse().map_err(|_| Status::invalid_argument("the copy's name is malformed"))?;
-    let Some(size_bytes) = kept_for(&volumes.node.assignment(), &dir, &source) else {
-        return Err(Status::failed_precondition(format!("no copy {dir} is kept here for {source}")));
-    };
+    let assigned = volumes.node.assignment();
+    let members = group.members.iter().map(|member| kept(&assigned, member, &source));
+    let members = members.collect::<Result<Vec<_>, _>>()?;
     let (answers, stream) = mpsc::channel(4);
-    let (to, messages) = mpsc::channel(4);
-    let (mut assignment, kept) = (volumes.node.watch_assignment(), dir.clone());
+    let (to, chunks) = mpsc::channel(4);
+    let (mut assignment, watched) = (volumes.node.watch_assignment(), members.clone());
     tokio::spawn(async move {
         let forward = async {
-            while let Ok(Some(CopyVolumeRequest { message: Some(message) })) = requests.message().await {
-                if to.send(message).await.is_err() {
+            while let Ok(Some(CopyVolumeRequest { message: Some(Message::Chunk(chunk)) })) =
+                requests.message().await
+            {
+                if to.send(Ok(chunk)).await.is_err() {
                     return;
                 }
             }
         };
+        let has_changed = |now: &Assignment| {
+            watched.iter().any(|one| kept_for(now, &one.dir, &source) != Some(one.size_bytes))
+        };
         tokio::select! {
             () = forward => {}
             // A source that is cut off from the cluster goes on sending, while a task here begins to use the copy.
-            _ = assignment.wait_for(|now| kept_for(now, &kept, &source).is_none()) => {}
+            _ = assignment.wait_for(|now| has_changed(now)) => {}
         }
     });
     tokio::task::spawn_blocking(move || {
-        if let Err(error) = take_all(&volumes, &dir, size_bytes, messages, &answers) {
-            tracing::debug!(copy = %dir, "take changes of a volume: {error:#}");
+        // The stream stays open until the error is on its way.
+        let mut stream = chunk_reader(chunks);
+        if let Err(error) = take_all(&volumes, &members, &mut stream, &answers) {
+            tracing::debug!(?members, "failed to store a snapshot: {error:#}");
             // If the source is gone, it needs no answer.
             let _ = answers.blocking_send(Err(Status::aborted(format!("{error:#}"))));
         }
     });
     Ok(ReceiverStream::new(stream))
+}
+
+fn kept(assignment: &Assignment, member: &ReplicaMember, source: &NodeName) -> Result<KeptReplica, Status> {
+    let dir: VolumeDir =
+        member.dir.parse().map_err(|_| Status::invalid_argument("the copy's name is malformed"))?;
+    let unknown = || Status::failed_precondition(format!("no copy {dir} is kept here for {source}"));
+    let size_bytes = kept_for(assignment, &dir, source).ok_or_else(unknown)?;
+    Ok(KeptReplica { dir, size_bytes, idle_generation: member.idle_generation })
 }
 
 /// The size of a copy that is kept here for a node. `None` if it isn't, or no longer.
@@ -68,22 +91,33 @@ fn kept_for(assignment: &Assignment, dir: &VolumeDir, source: &NodeName) -> Opti
 
 fn take_all(
     volumes: &Volumes,
-    dir: &VolumeDir,
-    size_bytes: u64,
-    messages: mpsc::Receiver<Message>,
+    members: &[KeptReplica],
+    stream: &mut impl BufRead,
     answers: &Answers,
 ) -> Result<()> {
-    let mut copy = SecondCopy::open(&copy_dir(&volumes.machine, dir)?, size_bytes)?;
-    say(answers, Answer::Sums(VolumeSums { sums: copy.begin()? }))?;
-    let mut rounds = Rounds { messages, current: Bytes::new(), ended_ms: None };
-    while rounds.begin() {
-        let taken = copy.take(&mut rounds)?;
-        let at_ms = rounds.end()?;
-        if taken.is_new_state {
-            volumes.copied.send_modify(|copied| {
-                copied.insert(dir.clone(), at_ms);
-            });
-        }
+    let machine = &volumes.machine;
+    let open = |one: &KeptReplica| {
+        Ok(SecondCopy::open(&copy_dir(machine, &one.dir)?, one.size_bytes.next_multiple_of(4096))?)
+    };
+    let mut group = members.iter().map(open).collect::<Result<Vec<_>>>()?;
+    for replica in &mut group {
+        say(answers, Answer::Sums(VolumeSums { sums: replica.begin()? }))?;
+    }
+    while !stream.fill_buf()?.is_empty() {
+        let mut guarded = machine.bounds.reserve.guard(&mut *stream);
+        let at_ms = read_snapshot(&mut guarded, members.len(), |index, round| {
+            Ok(group[index].take(round).map(drop)?)
+        })?;
+        let assignment = volumes.node.assignment();
+        let is_kept =
+            |one: &KeptReplica| matches!(assignment.volumes.get(&one.dir), Some(VolumeDuty::Keep { .. }));
+        ensure!(members.iter().all(is_kept), "the replica is no longer kept here");
+        SecondCopy::commit(&mut group)?;
+        let stored = |one: &KeptReplica| {
+            (one.dir.clone(), ReplicationOutcome::Stored { at_ms, idle_generation: one.idle_generation })
+        };
+        // In one step, so that one entry of the log has the whole group.
+        volumes.copied.send_modify(|outcomes| outcomes.extend(members.iter().map(stored)));
         say(answers, Answer::Stored(true))?;
     }
     Ok(())
@@ -92,52 +126,4 @@ fn take_all(
 fn say(answers: &Answers, message: Answer) -> Result<()> {
     let answer = CopyVolumeResponse { message: Some(message) };
     answers.blocking_send(Ok(answer)).context("the source is gone")
-}
-
-/// Reads one round after the other out of the messages.
-struct Rounds {
-    messages: mpsc::Receiver<Message>,
-    current: Bytes,
-    /// Set when the end of a round has come.
-    ended_ms: Option<u64>,
-}
-
-impl Rounds {
-    /// Waits for the next round. Returns false if none comes any more.
-    fn begin(&mut self) -> bool {
-        self.ended_ms = None;
-        let Some(message) = self.messages.blocking_recv() else { return false };
-        self.accept(message).is_ok()
-    }
-
-    fn accept(&mut self, message: Message) -> Result<()> {
-        match message {
-            Message::Chunk(data) => self.current = data,
-            Message::RoundMs(at_ms) => self.ended_ms = Some(at_ms),
-            Message::Dir(_) => bail!("the source began twice"),
-        }
-        Ok(())
-    }
-
-    /// The time that the source gives for the round. An error if the round goes on.
-    fn end(&mut self) -> Result<u64> {
-        if self.ended_ms.is_none() {
-            let message = self.messages.blocking_recv().context("the stream ended too early")?;
-            self.accept(message)?;
-        }
-        self.ended_ms.filter(|_| self.current.is_empty()).context("the round is longer than it says")
-    }
-}
-
-impl Read for Rounds {
-    fn read(&mut self, to: &mut [u8]) -> std::io::Result<usize> {
-        while self.current.is_empty() && self.ended_ms.is_none() {
-            let message = self.messages.blocking_recv();
-            let message = message.ok_or_else(|| Error::other("the stream ended too early"))?;
-            self.accept(message).map_err(Error::other)?;
-        }
-        let count = to.len().min(self.current.len());
-        to[..count].copy_from_slice(&self.current.split_to(count));
-        Ok(count)
-    }
 }

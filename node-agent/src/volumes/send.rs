@@ -1,27 +1,29 @@
-//! Sends the changes of this node's volumes to the nodes that keep second copies.
+//! Sends snapshots of this node's consistency groups to the nodes that keep their replicas, and reports why that fails.
 //!
 //! ```text
-//! connect -> what the copy lacks -> [ rounds while the task writes -> volume frozen: the rest is read -> thawed, sent ] -> pause -> ...
+//! connect -> what the replica has -> snapshot -> committed -> pause -> snapshot -> ...
 //! ```
 //!
-//! The task can't write while the volume is frozen. So little is left by then, and it is sent only after the thaw.
+//! When the task stops, the order changes, and a new connection sends one last snapshot.
 
-use super::Volumes;
-use super::state::{Rounds, is_moving, send_state};
+use super::chunks::chunk_writer;
+use super::snapshot::Snapshotter;
+use super::{Volumes, is_moving, snapshot_input};
 use crate::instance::volume_home;
 use crate::machine::Machine;
-use anyhow::{Context as _, Result, bail, ensure};
-use dray_model::assignment::{Assignment, VolumeDuty};
+use anyhow::{Context as _, Result, anyhow, bail};
+use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeDuty};
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::connect::Whom;
 use dray_proto::tls::Peer;
 use dray_proto::v1::copy_volume_request::Message;
 use dray_proto::v1::copy_volume_response::Message as Answer;
 use dray_proto::v1::peer_client::PeerClient;
-use dray_proto::v1::{CopyVolumeRequest, CopyVolumeResponse};
+use dray_proto::v1::{CopyVolumeRequest, CopyVolumeResponse, ReplicaGroup, ReplicaMember};
 use std::collections::BTreeMap;
-use std::io::{BufWriter, Error, Write};
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -30,20 +32,30 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-/// The pause before a copy that has failed goes on.
-const COPY_RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The pause after a failure, times the number of failures in a row, up to [`RETRY_STEPS_MAX`].
+const RETRY_STEP: Duration = Duration::from_secs(1);
+const RETRY_STEPS_MAX: u32 = 5;
+/// How many attempts in a row must fail before users are told. The other node may not have heard of its replica yet.
+const FAILURES_TO_REPORT: u32 = 3;
 /// How often a volume is looked at while nothing is sent: whether it is wanted, and still there.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
-/// How many bytes go into one message.
-const CHUNK_BYTES: usize = 256 << 10;
 
-/// A second copy that is kept up to date.
+/// The replica of a group that is kept up to date.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Order {
     node: NodeName,
     to: SocketAddr,
-    copy: VolumeDir,
     every: Duration,
+    /// Whether no task can write, so that one snapshot is enough.
+    idle: bool,
+    members: Vec<OrderMember>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct OrderMember {
+    dir: VolumeDir,
+    replica: VolumeDir,
+    generation: u64,
 }
 
 /// Keeps all second copies up to date that the assignment names.
@@ -52,18 +64,36 @@ pub(super) async fn keep(volumes: &Volumes) {
     let mut sending: BTreeMap<VolumeDir, (Order, CancellationToken)> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     loop {
-        let wanted = orders(&assignment.borrow_and_update());
-        sending.retain(|dir, (order, cancel)| {
-            let stays = wanted.get(dir) == Some(order);
+        let assigned = assignment.borrow_and_update().clone();
+        let wanted = orders(&assigned);
+        sending.retain(|group, (order, cancel)| {
+            let stays = wanted.get(group) == Some(order);
             if !stays {
                 cancel.cancel();
             }
             stays
         });
-        for (dir, order) in wanted {
-            sending.entry(dir.clone()).or_insert_with(|| {
+        let is_sent = |dir: &VolumeDir| {
+            sending.values().flat_map(|(order, _)| &order.members).any(|one| one.replica == *dir)
+        };
+        volumes.copied.send_modify(|outcomes| {
+            outcomes.retain(|dir, _| {
+                is_sent(dir) || matches!(assigned.volumes.get(dir), Some(VolumeDuty::Keep { .. }))
+            });
+        });
+        for (group, order) in wanted {
+            sending.entry(group).or_insert_with(|| {
                 let cancel = CancellationToken::new();
-                tasks.spawn(keep_one(volumes.clone(), dir, order.clone(), cancel.clone()));
+                let failures = Arc::default();
+                tasks.spawn(
+                    Replicator {
+                        volumes: volumes.clone(),
+                        order: order.clone(),
+                        cancel: cancel.clone(),
+                        failures,
+                    }
+                    .run(),
+                );
                 (order, cancel)
             });
         }
@@ -75,167 +105,150 @@ pub(super) async fn keep(volumes: &Volumes) {
     }
 }
 
+/// The orders of an assignment, by group.
 fn orders(assignment: &Assignment) -> BTreeMap<VolumeDir, Order> {
-    let order = |(dir, duty): (&VolumeDir, &VolumeDuty)| match duty {
-        VolumeDuty::Send { node, to, copy, every_ms } => Some((
-            dir.clone(),
-            Order {
-                node: node.clone(),
-                to: *to,
-                copy: copy.clone(),
-                every: Duration::from_millis(*every_ms),
-            },
-        )),
-        VolumeDuty::Discard | VolumeDuty::Keep { .. } => None,
-    };
-    assignment.volumes.iter().filter_map(order).collect()
-}
-
-async fn keep_one(volumes: Volumes, dir: VolumeDir, order: Order, cancel: CancellationToken) {
-    while !cancel.is_cancelled() {
-        if let Err(error) = connect(&volumes, &dir, &order, &cancel).await {
-            tracing::debug!(volume = %dir, to = %order.to, "keep the second copy up to date: {error:#}");
-        }
-        tokio::select! {
-            // Either way the loop looks what to do.
-            () = cancel.cancelled() => {}
-            () = tokio::time::sleep(COPY_RETRY_PAUSE) => {}
-        }
+    let mut orders = BTreeMap::new();
+    for (dir, duty) in &assignment.volumes {
+        let VolumeDuty::Send { node, to, copy, every_ms, group, generation, idle } = duty else { continue };
+        let every = Duration::from_millis(*every_ms);
+        let order = Order { node: node.clone(), to: *to, every, idle: *idle, members: Vec::new() };
+        let member = OrderMember { dir: dir.clone(), replica: copy.clone(), generation: *generation };
+        orders.entry(group.clone()).or_insert(order).members.push(member);
     }
+    orders
 }
 
-/// Sends states over one connection, as long as it lasts.
-async fn connect(
-    volumes: &Volumes,
-    dir: &VolumeDir,
-    order: &Order,
-    cancel: &CancellationToken,
-) -> Result<()> {
-    let machine = &volumes.machine;
-    if !machine
-        .blocking({
-            let dir = dir.clone();
-            move |machine| Ok(volume_home(machine, &dir).is_mounted())
-        })
-        .await?
-    {
-        return Ok(());
-    }
-    let whom = Whom::Exactly(Peer::Node(order.node.clone()));
-    let mut peer = PeerClient::new(machine.credentials.channel_to(&order.to.to_string(), whom)?);
-    let (to, messages) = mpsc::channel(4);
-    to.send(request(Message::Dir(order.copy.to_string()))).await.context("begin")?;
-    let answers = peer.copy_volume(ReceiverStream::new(messages)).await;
-    let answers = answers.map_err(|status| anyhow::anyhow!("{}", status.message()))?.into_inner();
-    let sending = Sending {
-        volumes: volumes.clone(),
-        dir: dir.clone(),
-        every: order.every,
-        cancel: cancel.clone(),
-        to,
-        answers,
-    };
-    machine.blocking(move |machine| sending.run(machine)).await
-}
-
-fn request(message: Message) -> CopyVolumeRequest {
-    CopyVolumeRequest { message: Some(message) }
-}
-
-/// One connection to the node that keeps the copy. Works on a thread of its own.
-struct Sending {
+/// Carries out one order until it is cancelled.
+#[derive(Clone)]
+struct Replicator {
     volumes: Volumes,
-    dir: VolumeDir,
-    every: Duration,
+    order: Order,
     cancel: CancellationToken,
-    to: mpsc::Sender<CopyVolumeRequest>,
-    answers: Streaming<CopyVolumeResponse>,
+    /// How many attempts have failed since the last snapshot was committed.
+    failures: Arc<AtomicU32>,
 }
 
-impl Sending {
-    fn run(mut self, machine: &Machine) -> Result<()> {
-        let home = volume_home(machine, &self.dir);
-        let mut source = home.track(&self.volumes.node)?;
-        let Answer::Sums(copy) = self.hear()? else { bail!("the copy's node didn't say what it has") };
-        source.skip(&copy.sums)?;
+impl Replicator {
+    async fn run(self) {
+        while !self.cancel.is_cancelled() {
+            let pause = match self.connect().await {
+                Ok(pause) => pause,
+                Err(_) if self.cancel.is_cancelled() => return,
+                Err(error) => RETRY_STEP * self.note_failure(&error).min(RETRY_STEPS_MAX),
+            };
+            self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
+        }
+    }
+
+    /// Returns the number of failures in a row.
+    fn note_failure(&self, error: &anyhow::Error) -> u32 {
+        let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
+        let (volume, reason) =
+            (&self.order.members[0].dir, format!("failed to replicate to {}: {error:#}", self.order.node));
+        match failures {
+            FAILURES_TO_REPORT => tracing::warn!(%volume, "{reason}"),
+            _ => tracing::debug!(%volume, "{reason}"),
+        }
+        if failures >= FAILURES_TO_REPORT {
+            let failed = |one: &OrderMember| {
+                (one.replica.clone(), ReplicationOutcome::Failed { reason: reason.clone() })
+            };
+            self.volumes
+                .copied
+                .send_modify(|outcomes| outcomes.extend(self.order.members.iter().map(failed)));
+        }
+        failures
+    }
+
+    fn note_success(&self) {
+        if self.failures.swap(0, Ordering::Relaxed) >= FAILURES_TO_REPORT {
+            let is_mine = |dir: &VolumeDir| self.order.members.iter().any(|one| one.replica == *dir);
+            self.volumes.copied.send_modify(|outcomes| outcomes.retain(|dir, _| !is_mine(dir)));
+        }
+    }
+
+    /// Whether the task is between two states in which a snapshot can be taken: it is starting, stopping or migrating.
+    fn must_wait(&self, machine: &Machine) -> bool {
+        let is_mounted = self.order.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
+        !self.order.idle && (!is_mounted || is_moving(&self.volumes, &self.order.members[0].dir))
+    }
+
+    /// Sends snapshots over one connection, as long as it lasts. Returns the pause before the next connection.
+    async fn connect(&self) -> Result<Duration> {
+        let (machine, order, this) = (&self.volumes.machine, &self.order, self.clone());
+        if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
+            return Ok(LOOK_PAUSE);
+        }
+        let whom = Whom::Exactly(Peer::Node(order.node.clone()));
+        let mut peer = PeerClient::new(machine.credentials.channel_to(&order.to.to_string(), whom)?);
+        let member = |one: &OrderMember| ReplicaMember {
+            dir: one.replica.to_string(),
+            idle_generation: order.idle.then_some(one.generation),
+        };
+        let (to, messages) = mpsc::channel(4);
+        let group = ReplicaGroup { members: order.members.iter().map(member).collect() };
+        to.send(request(Message::Group(group))).await.context("begin")?;
+        let answers = peer.copy_volume(ReceiverStream::new(messages)).await;
+        let mut answers = answers.map_err(|status| anyhow!("{}", status.message()))?.into_inner();
+        let this = self.clone();
+        machine.blocking(move |machine| this.send_all(machine, &to, &mut answers)).await?;
+        Ok(if order.idle { order.every } else { RETRY_STEP })
+    }
+
+    /// Works on a thread of its own.
+    fn send_all(
+        &self,
+        machine: &Machine,
+        to: &mpsc::Sender<CopyVolumeRequest>,
+        answers: &mut Streaming<CopyVolumeResponse>,
+    ) -> Result<()> {
+        let input = |member: &OrderMember| {
+            let Answer::Sums(replica) = self.hear(answers)? else {
+                bail!("the replica's node didn't say what it has")
+            };
+            snapshot_input(&self.volumes, &member.dir, replica.sums)
+        };
+        let inputs = self.order.members.iter().map(input).collect::<Result<_>>()?;
+        let mut snapshotter = Snapshotter::open(inputs, &machine.bounds.reserve)?;
+        let mut out = chunk_writer(to.clone(), |chunk| request(Message::Chunk(chunk)));
         loop {
             let began = Instant::now();
-            if !is_moving(&self.volumes, &self.dir) {
-                let (cancel, writer) = (self.cancel.clone(), self.writer());
-                let goes_on = || !cancel.is_cancelled();
-                send_state(
-                    &mut source,
-                    &home.files(),
-                    &goes_on,
-                    &mut Copying { sending: &mut self, writer },
-                )?;
+            let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
+            // If the other node has closed the stream, its answer says why.
+            if sent.is_ok() || to.is_closed() {
+                let Answer::Stored(_) = self.hear(answers)? else {
+                    bail!("the replica's node answers out of turn")
+                };
             }
-            while began.elapsed() < self.every {
-                if self.cancel.is_cancelled() {
-                    return Ok(());
-                }
-                ensure!(home.is_mounted(), "the volume is no longer in use");
-                std::thread::sleep(LOOK_PAUSE.min(self.every));
+            sent?;
+            self.note_success();
+            if self.order.idle || !self.wait_for_next(machine, began) || !snapshotter.is_incremental() {
+                return Ok(());
             }
         }
     }
 
-    fn writer(&self) -> BufWriter<Chunks> {
-        BufWriter::with_capacity(CHUNK_BYTES, Chunks(self.to.clone()))
+    /// Waits until the next snapshot is due. Returns false if this connection can't send it.
+    fn wait_for_next(&self, machine: &Machine, began: Instant) -> bool {
+        loop {
+            if self.cancel.is_cancelled() || self.must_wait(machine) {
+                return false;
+            }
+            if began.elapsed() >= self.order.every {
+                return true;
+            }
+            std::thread::sleep(LOOK_PAUSE);
+        }
     }
 
-    fn hear(&mut self) -> Result<Answer> {
-        let answer = Handle::current().block_on(async {
-            tokio::select! {
-                // After this nobody asks for another answer.
-                () = self.cancel.cancelled() => bail!("no longer wanted"),
-                answer = self.answers.message() => Ok(answer),
-            }
-        })?;
-        let answer = answer.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+    fn hear(&self, answers: &mut Streaming<CopyVolumeResponse>) -> Result<Answer> {
+        // After a cancellation nobody asks for another answer.
+        let answer = Handle::current().block_on(self.cancel.run_until_cancelled(answers.message()));
+        let answer = answer.context("no longer wanted")?.map_err(|status| anyhow!("{}", status.message()))?;
         answer.and_then(|answer| answer.message).context("the connection is closed")
     }
 }
 
-/// The rounds of one state on their way to the second copy.
-struct Copying<'a> {
-    sending: &'a mut Sending,
-    writer: BufWriter<Chunks>,
-}
-
-impl Write for Copying<'_> {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.writer.write(bytes)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        self.writer.flush()
-    }
-}
-
-impl Rounds for Copying<'_> {
-    /// Ends a round, and waits until the other node has stored it.
-    fn end(&mut self, at_ms: u64) -> Result<()> {
-        self.flush()?;
-        let end = request(Message::RoundMs(at_ms));
-        self.sending.to.blocking_send(end).context("the connection is closed")?;
-        let Answer::Stored(_) = self.sending.hear()? else { bail!("the copy's node answers something else") };
-        Ok(())
-    }
-}
-
-/// Turns everything that is written to it into messages.
-struct Chunks(mpsc::Sender<CopyVolumeRequest>);
-
-impl Write for Chunks {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        let chunk = request(Message::Chunk(part.to_vec().into()));
-        self.0.blocking_send(chunk).map_err(|_| Error::other("the connection is closed"))?;
-        Ok(part.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
+fn request(message: Message) -> CopyVolumeRequest {
+    CopyVolumeRequest { message: Some(message) }
 }

@@ -10,9 +10,15 @@
 //! ```
 //!
 //! After a crash, `arrived` is written into the image once more, from its beginning. That may be repeated as often as needed.
+//!
+//! The replicas of a consistency group change together, by a two-phase commit. Each is *prepared*: its snapshot is on the disk,
+//! and a symbolic link `decision` points to the group's commit record, which doesn't exist yet. Creating that one file commits
+//! all of them. So recovery needs to look at one replica only: it renames `arriving` if the link resolves, and else removes it.
 
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -38,6 +44,8 @@ pub(crate) struct CopyFiles {
     arrived: PathBuf,
     /// Which blocks of `arrived` count, as content or as holes.
     blocks: PathBuf,
+    /// A link to the commit record that decides about `arriving`.
+    decision: PathBuf,
 }
 
 impl CopyFiles {
@@ -48,38 +56,52 @@ impl CopyFiles {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             result => result.map_err(failed("lock", dir))?,
         }
-        let [image, arriving, arrived, blocks] =
-            ["image", "arriving", "arrived", "blocks"].map(|name| dir.join(name));
-        Ok(Some(Self { lock, image, arriving, arrived, blocks }))
+        let [image, arriving, arrived, blocks, decision] =
+            ["image", "arriving", "arrived", "blocks", "decision"].map(|name| dir.join(name));
+        Ok(Some(Self { lock, image, arriving, arrived, blocks, decision }))
     }
 
     /// Whether a state that counts isn't in the image yet, or not completely.
     pub(crate) fn has_arrived(&self) -> Result<bool, Failure> {
-        exists(&self.arrived)
+        Ok(exists(&self.arrived)? || exists(&self.decision)?)
     }
 
     /// Brings the files into the order that they have between two states, and says whether there is an image.
     pub(crate) fn recover(&self) -> Result<bool, Failure> {
-        if self.has_arrived()? {
+        if exists(&self.decision)? && exists(&self.arriving)? {
+            rename(&self.arriving, if exists(&self.image)? { &self.arrived } else { &self.image })?;
+        }
+        if self.decision.is_symlink() {
+            // Durably: the link must not decide about the next `arriving`.
+            remove(&self.decision)?;
+            sync_parent(&self.decision)?;
+        }
+        if exists(&self.arrived)? {
             self.write_arrived()?;
         }
         remove(&self.arriving)?;
         exists(&self.image)
     }
 
-    /// Makes the first state count, which is on the disk.
-    pub(crate) fn commit_first(&self) -> Result<(), Failure> {
-        rename(&self.arriving, &self.image)
+    /// Prepares the snapshot in `arriving`, which is on the disk and consists of these blocks. It counts as soon as the file
+    /// `record` exists. The image stays what it was.
+    pub(crate) fn prepare(&self, blocks: &Blocks, record: &Path) -> Result<(), Failure> {
+        if exists(&self.image)? {
+            self.reserve(blocks)?;
+            fs::write(&self.blocks, blocks.to_bytes()).map_err(failed("write", &self.blocks))?;
+            File::open(&self.blocks)
+                .and_then(|file| file.sync_all())
+                .map_err(failed("bring to the disk", &self.blocks))?;
+        }
+        symlink(record, &self.decision).map_err(failed("create", &self.decision))?;
+        sync_parent(&self.decision)
     }
 
-    /// Makes a later state count, which is on the disk and consists of these blocks. If this fails, the image is what it was.
-    pub(crate) fn commit(&self, blocks: &Blocks) -> Result<(), Failure> {
-        self.reserve(blocks)?;
-        fs::write(&self.blocks, blocks.to_bytes()).map_err(failed("write", &self.blocks))?;
-        File::open(&self.blocks)
-            .and_then(|file| file.sync_all())
-            .map_err(failed("bring to the disk", &self.blocks))?;
-        rename(&self.arriving, &self.arrived)
+    /// A path for a commit record in this directory. No replica is still waiting for a record of that name.
+    pub(crate) fn new_record(&self) -> Result<PathBuf, Failure> {
+        let unique = RandomState::new().hash_one(std::process::id());
+        let record = self.image.with_file_name(format!("commit-{unique:016x}"));
+        std::path::absolute(&record).map_err(failed("resolve", &record))
     }
 
     /// Takes the room that the image will need, so that a full disk is noticed while the new state can still be refused.
@@ -114,7 +136,7 @@ impl CopyFiles {
     }
 
     /// Writes the state that counts into the image.
-    pub(crate) fn write_arrived(&self) -> Result<(), Failure> {
+    fn write_arrived(&self) -> Result<(), Failure> {
         let blocks = fs::read(&self.blocks).map_err(failed("read", &self.blocks))?;
         let blocks = Blocks::from_bytes(&blocks);
         let (arrived, size_bytes) = open(&self.arrived)?;
@@ -136,6 +158,12 @@ impl Drop for CopyFiles {
         // A program that is being started may have the descriptor too, for a moment. This can't fail.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
+}
+
+/// Commits every replica that was prepared with this record.
+pub(crate) fn write_record(record: &Path) -> Result<(), Failure> {
+    File::create_new(record).and_then(|file| file.sync_all()).map_err(failed("create", record))?;
+    sync_parent(record)
 }
 
 /// Opens an image to read it, and says how long it is.
@@ -177,7 +205,9 @@ mod tests {
     #[derive(Debug, Clone, Copy)]
     enum Crash {
         Arriving,
-        Arrived,
+        Prepared,
+        /// The group's commit record exists, perhaps in another replica's directory.
+        Decided,
         /// So many parts of it have been written into the image.
         Committed(usize),
         Written,
@@ -209,21 +239,26 @@ mod tests {
         let data = |offset, data| Record::Data { offset, data };
         let first = state(4 * MIB, &[data(0, &[1; 8192]), data(MIB, &[1; 8192]), data(3 * MIB, &[1; 8192])]);
         Target::open(&files.arriving, 8 * MIB).unwrap().apply(&first[..]).unwrap();
-        files.commit_first().unwrap();
+        rename(&files.arriving, &files.image).unwrap();
 
         let mut target = Target::open_between(&files.arriving, 8 * MIB, 4 * MIB, 0).unwrap();
         let hole = Record::Hole { offset: MIB, bytes: 8192 };
         let second = state(5 * MIB, &[data(0, &[2; 8192]), hole, data(4 * MIB, &[2; 8192])]);
         target.apply(&second[..]).unwrap();
         target.finish().unwrap();
+        let record = files.new_record().unwrap();
+        let prepare = || files.prepare(target.arrived(), &record).unwrap();
+        let decide = || {
+            prepare();
+            write_record(&record).unwrap();
+        };
         match crash {
             Crash::Arriving => {}
-            Crash::Arrived => {
-                files.reserve(target.arrived()).unwrap();
-                fs::write(&files.blocks, target.arrived().to_bytes()).unwrap();
-            }
+            Crash::Prepared => prepare(),
+            Crash::Decided => decide(),
             Crash::Committed(parts) => {
-                files.commit(target.arrived()).unwrap();
+                decide();
+                rename(&files.arriving, &files.arrived).unwrap();
                 let (arrived, size_bytes) = open(&files.arrived).unwrap();
                 let mut reader = ImageReader::new(&arrived, &files.arrived, size_bytes);
                 let mut image = ImageWriter::open(&files.image).unwrap();
@@ -234,14 +269,14 @@ mod tests {
                 }
             }
             Crash::Written => {
-                files.commit(target.arrived()).unwrap();
-                files.write_arrived().unwrap();
+                decide();
+                files.recover().unwrap();
             }
         }
         drop(files);
         let files = CopyFiles::lock(place.path()).unwrap().unwrap();
         assert!(files.recover().unwrap());
-        assert!(!files.arriving.exists() && !files.arrived.exists());
+        assert!(!files.arriving.exists() && !files.arrived.exists() && !files.decision.is_symlink());
         fs::read(&files.image).unwrap()
     }
 
@@ -249,10 +284,10 @@ mod tests {
     fn after_a_crash_there_is_one_whole_state() {
         let first = content(4 * MIB, &[(0, 1), (MIB, 1), (3 * MIB, 1)]);
         let second = content(5 * MIB, &[(0, 2), (3 * MIB, 1), (4 * MIB, 2)]);
-        for crash in [Crash::Arriving, Crash::Arrived] {
+        for crash in [Crash::Arriving, Crash::Prepared] {
             assert!(after(crash) == first, "{crash:?}");
         }
-        for crash in (0..=3).map(Crash::Committed).chain([Crash::Written]) {
+        for crash in (0..=3).map(Crash::Committed).chain([Crash::Decided, Crash::Written]) {
             assert!(after(crash) == second, "{crash:?}");
         }
     }

@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -14,7 +14,7 @@ use thiserror::Error;
 use crate::blocks::BLOCK_BYTES;
 use crate::failure::{Failure, failed};
 use crate::loop_device::LoopDevice;
-use crate::mount::{MountError, Provisioning, mount_detached};
+use crate::mount::{MountError, Provisioning, Usage, mount_detached};
 use crate::sys;
 
 /// The smallest volume, in which a journal still leaves room for files.
@@ -142,6 +142,31 @@ pub fn is_volume(image: &Path) -> Result<bool, Failure> {
     }
 }
 
+/// How full a volume was when it was last unmounted or frozen.
+///
+/// # Errors
+/// When the image can't be read.
+pub fn usage_at_rest(image: &Path) -> Result<Usage, Failure> {
+    // The offsets are those of `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`, `s_free_inodes_count` and
+    // `s_overhead_clusters` (Linux: Documentation/filesystems/ext4/super.rst).
+    let mut superblock = [0; 1024];
+    let file = File::open(image).map_err(failed("open", image))?;
+    file.read_exact_at(&mut superblock, 1024).map_err(failed("read", image))?;
+    let (words, _) = superblock.as_chunks::<4>();
+    let word = |offset: usize| u64::from(u32::from_le_bytes(words[offset / 4]));
+    let blocks = |low, high| word(low) | (word(high) << 32);
+    let size_bytes = blocks(0x4, 0x150).saturating_sub(word(0x248)).saturating_mul(BLOCK_BYTES);
+    let free_bytes = blocks(0xc, 0x158).saturating_mul(BLOCK_BYTES);
+    Ok(Usage {
+        size_bytes,
+        used_bytes: size_bytes.saturating_sub(free_bytes),
+        free_bytes,
+        disk_bytes: file.metadata().map_err(failed("look at", image))?.blocks() * 512,
+        used_inodes: word(0x0).saturating_sub(word(0x10)),
+        free_inodes: word(0x10),
+    })
+}
+
 /// Makes a volume larger, also while it is mounted and written to; not while it is frozen, for then this waits. The size is
 /// rounded up to whole blocks of 4 KiB. If it was interrupted, do it again.
 ///
@@ -186,8 +211,10 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
     let present = file.metadata().map_err(failed("look at", image))?.len();
     file.set_len(size_bytes).map_err(failed("lengthen", image))?;
-    // e2fsck: 1 means that it has repaired something.
-    let done = run("e2fsck", &["-f", "-p"], image, 1).and_then(|()| run("resize2fs", &[], image, 0));
+    // A repairing e2fsck insists on creating `lost+found`, and fails if no inode or block is free. So it runs only if there is
+    // damage; 1 means that it has repaired something. `-f`: resize2fs doesn't know of a check that wrote nothing.
+    let checked = run("e2fsck", &["-f", "-n"], image, 0).or_else(|_| run("e2fsck", &["-f", "-p"], image, 1));
+    let done = checked.and_then(|()| run("resize2fs", &["-f"], image, 0));
     if done.is_err() {
         file.set_len(present).map_err(failed("shorten", image))?;
         return done;

@@ -24,7 +24,7 @@
 //!
 //! ```text
 //! Source:     open -> skip -> { send_while, ... -> freeze -> send_rest -> thaw } -> ...
-//! SecondCopy: open -> begin -> { take, ...                   take              } -> ...
+//! SecondCopy: open -> begin -> { take, ...                   take -> commit    } -> ...
 //! ```
 //!
 //! [`Target`] and [`SecondCopy`] check that a stream is whole and keeps to its limits. They don't check the file system in it,
@@ -53,6 +53,7 @@ pub use counters::Sectors;
 pub use failure::Failure;
 pub use image::{
     CreateError, GrowError, SIZE_BYTES_MIN, create, grow, grow_unmounted, is_volume, sync_parent,
+    usage_at_rest,
 };
 pub use loop_device::AttachError;
 pub use mount::{

@@ -6,10 +6,12 @@
 //! A frozen file system blocks everybody who writes to it, also a process that ends with a deleted file still open. So
 //! when anything goes wrong, thaw first.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -119,6 +121,10 @@ pub struct Usage {
     pub free_bytes: u64,
     /// What the image takes on the node's disk.
     pub disk_bytes: u64,
+    /// How many files and directories there are.
+    pub used_inodes: u64,
+    /// How many more there can be.
+    pub free_inodes: u64,
 }
 
 /// Mounts an image in a directory. Nothing happens if it is mounted there. If it is mounted elsewhere, in another mount
@@ -193,6 +199,8 @@ pub fn usage(image: &Path, dir: &Path) -> Result<Usage, MountError> {
         used_bytes: (sizes.f_blocks - sizes.f_bfree) * sizes.f_frsize,
         free_bytes: sizes.f_bavail * sizes.f_frsize,
         disk_bytes: disk.st_blocks.unsigned_abs() * 512,
+        used_inodes: sizes.f_files - sizes.f_ffree,
+        free_inodes: sizes.f_ffree,
     })
 }
 
@@ -206,7 +214,7 @@ pub fn sync(dir: &Path) -> Result<(), MountError> {
 }
 
 /// Lets nobody write to a volume, until what this returns is dropped. Everything written before is in the image then.
-/// Nothing happens if the volume is frozen.
+/// Several threads may hold a volume frozen, for instance for a backup and for a replica: the last one thaws it.
 ///
 /// A process that is killed leaves its volumes frozen: thaw each mounted one after a start.
 ///
@@ -214,22 +222,21 @@ pub fn sync(dir: &Path) -> Result<(), MountError> {
 /// When the volume isn't mounted there, or the disk fails.
 pub fn freeze(dir: &Path) -> Result<Frozen, MountError> {
     let (volume, _) = open_volume(dir)?;
+    let holders = holders_of(dir);
+    let mut locked = lock(&holders);
     match sys::freeze(&volume) {
-        Ok(()) | Err(Errno::BUSY) => Ok(Frozen { dir: dir.to_owned() }),
-        Err(cause) => Err(failed("freeze the volume at", dir)(cause).into()),
+        Ok(()) | Err(Errno::BUSY) => locked.count += 1,
+        Err(cause) => return Err(failed("freeze the volume at", dir)(cause).into()),
     }
+    Ok(Frozen { dir: dir.to_owned(), holders: Arc::clone(&holders), thaws: locked.thaws })
 }
 
-/// Lets everybody write to a volume again. Nothing happens if it isn't frozen.
+/// Lets everybody write to a volume again, whoever holds it frozen. Nothing happens if it isn't frozen.
 ///
 /// # Errors
 /// When the volume isn't mounted there.
 pub fn thaw(dir: &Path) -> Result<(), MountError> {
-    let (volume, _) = open_volume(dir)?;
-    match sys::thaw(&volume) {
-        Ok(()) | Err(Errno::INVAL) => Ok(()),
-        Err(cause) => Err(failed("thaw the volume at", dir)(cause).into()),
-    }
+    lock(&holders_of(dir)).thaw(dir)
 }
 
 /// A frozen volume. It is thawed when this is dropped.
@@ -238,13 +245,58 @@ pub fn thaw(dir: &Path) -> Result<(), MountError> {
 pub struct Frozen {
     /// Not a descriptor: that would keep the volume from being unmounted.
     pub(crate) dir: PathBuf,
+    holders: Arc<Mutex<FreezeHolders>>,
+    thaws: u64,
+}
+
+impl Frozen {
+    /// Whether the volume has been frozen all the time. [`thaw`] and [`unmount`] end a freeze early.
+    pub fn has_held(&self) -> bool {
+        lock(&self.holders).thaws == self.thaws
+    }
 }
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        // It fails only if the volume has been unmounted, which thaws too.
-        let _ = thaw(&self.dir);
+        let mut holders = lock(&self.holders);
+        if holders.thaws == self.thaws {
+            holders.count -= 1;
+            if holders.count == 0 {
+                // It fails only if the volume has been unmounted, which thaws too.
+                let _ = holders.thaw(&self.dir);
+            }
+        }
     }
+}
+
+/// Who holds one volume frozen. The kernel doesn't count that.
+#[derive(Debug, Default)]
+struct FreezeHolders {
+    count: usize,
+    /// How often the volume was thawed.
+    thaws: u64,
+}
+
+impl FreezeHolders {
+    fn thaw(&mut self, dir: &Path) -> Result<(), MountError> {
+        (self.count, self.thaws) = (0, self.thaws + 1);
+        let (volume, _) = open_volume(dir)?;
+        match sys::thaw(&volume) {
+            Ok(()) | Err(Errno::INVAL) => Ok(()),
+            Err(cause) => Err(failed("thaw the volume at", dir)(cause).into()),
+        }
+    }
+}
+
+fn holders_of(dir: &Path) -> Arc<Mutex<FreezeHolders>> {
+    static ALL: Mutex<BTreeMap<PathBuf, Arc<Mutex<FreezeHolders>>>> = Mutex::new(BTreeMap::new());
+    let mut all = lock(&ALL);
+    all.retain(|_, holders| Arc::strong_count(holders) > 1);
+    Arc::clone(all.entry(dir.to_owned()).or_default())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The root directory of a mounted volume, and its device. Everything else is refused: who freezes the file system of the

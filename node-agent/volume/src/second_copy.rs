@@ -1,7 +1,7 @@
 //! A second copy of a volume that stays in use. It gets one state after the other.
 //!
 //! A state is what the source has while it is frozen. It comes in rounds, of which only the last one needs the volume frozen,
-//! and the copy becomes this state when all of them are on its disk.
+//! and the copy becomes this state when all of them are on its disk and its consistency group is committed.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 use crate::Summary;
-use crate::copy_files::{CopyFiles, open, remove};
+use crate::copy_files::{CopyFiles, open, remove, write_record};
 use crate::failure::Failure;
 use crate::loop_device::LoopDevice;
 use crate::sums::list_sums;
@@ -51,7 +51,7 @@ pub enum CopyError {
 pub struct Taken {
     /// How much it was.
     pub summary: Summary,
-    /// The round was the last one of a state, and the copy is this state now.
+    /// The round was the last one of a state, which [`SecondCopy::commit`] can now make the copy.
     pub is_new_state: bool,
 }
 
@@ -108,13 +108,10 @@ impl SecondCopy {
         Ok(sums)
     }
 
-    /// Takes one round, and reads nothing beyond it. With the last round of a state, [`Source::send_rest`], the copy becomes
-    /// that state.
+    /// Takes one round, and reads nothing beyond it. The last round of a state is that of [`Source::send_rest`].
     ///
     /// # Errors
-    /// When the stream is damaged or hostile, or the disk is full; then the copy is what it was. Only when the disk fails while
-    /// a state that has arrived is written into the image, there is no [`SecondCopy::image`], until [`SecondCopy::begin`] or
-    /// [`SecondCopy::open`] has completed that.
+    /// When the stream is damaged or hostile, or the disk is full. The copy is what it was.
     ///
     /// [`Source::send_rest`]: crate::Source::send_rest
     pub fn take(&mut self, round: impl Read) -> Result<Taken, CopyError> {
@@ -129,6 +126,27 @@ impl SecondCopy {
             let _ = remove(&self.files.arriving);
         }
         taken
+    }
+
+    /// Makes the snapshot that each replica of a group has received its contents: of all replicas or of none, whatever crashes.
+    /// All replicas are in the same file system.
+    ///
+    /// # Errors
+    /// When a snapshot is incomplete or the disk is full; then all replicas are what they were. If the disk fails after the commit,
+    /// a replica has no [`SecondCopy::image`] until [`SecondCopy::begin`] or [`SecondCopy::open`] has completed the commit.
+    pub fn commit(group: &mut [SecondCopy]) -> Result<(), CopyError> {
+        let Some(first) = group.first() else { return Ok(()) };
+        let record = first.files.new_record()?;
+        let prepared = group.iter_mut().try_for_each(|replica| replica.prepare(&record));
+        let decided = prepared.and_then(|()| Ok(write_record(&record)?));
+        // Recovery rolls forward if the record exists, and back if it doesn't.
+        let recovered: Vec<_> = group.iter_mut().map(Self::recover).collect();
+        let recovered: Result<(), CopyError> = recovered.into_iter().collect();
+        if decided.is_err() || recovered.is_err() {
+            group.iter_mut().for_each(|replica| (replica.next_round, replica.arriving) = (None, None));
+        }
+        decided.and(recovered)?;
+        Ok(remove(&record)?)
     }
 
     /// The image, if it is a whole state. Drop this value before you mount or rename it.
@@ -149,11 +167,7 @@ impl SecondCopy {
         };
         let summary = arriving.apply(round)?;
         let is_new_state = arriving.is_complete();
-        if is_new_state {
-            self.adopt(arriving)?;
-        } else {
-            self.arriving = Some(arriving);
-        }
+        self.arriving = Some(arriving);
         Ok(Taken { summary, is_new_state })
     }
 
@@ -162,18 +176,11 @@ impl SecondCopy {
         Ok(Target::open_between(&self.files.arriving, self.most_bytes, size_bytes, round)?)
     }
 
-    /// Becomes the state that has arrived.
-    fn adopt(&mut self, mut arriving: Target) -> Result<(), CopyError> {
+    fn prepare(&mut self, record: &Path) -> Result<(), CopyError> {
+        let incomplete = || ApplyError::Incomplete { image: self.files.image.clone() };
+        let mut arriving = self.arriving.take().ok_or_else(incomplete)?;
         arriving.finish()?;
-        if self.has_state {
-            self.files.commit(arriving.arrived())?;
-            self.has_state = false;
-            self.files.write_arrived()?;
-        } else {
-            self.files.commit_first()?;
-        }
-        self.has_state = true;
-        Ok(())
+        Ok(self.files.prepare(arriving.arrived(), record)?)
     }
 
     fn recover(&mut self) -> Result<(), CopyError> {

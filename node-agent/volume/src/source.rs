@@ -69,17 +69,18 @@ pub enum SendError {
     Spent,
 }
 
-/// Sends all of a volume that isn't mounted, as one round.
+/// Sends a volume that isn't mounted as one round, without what a copy with these `sums` has already (see [`Source::skip`]).
 ///
 /// # Errors
 /// When the image can't be read or was written to meanwhile, for instance because it was mounted, or when `out` fails.
-pub fn send_at_rest(path: &Path, out: &mut impl Write) -> Result<Summary, SendError> {
+pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<Summary, SendError> {
     let image = File::open(path).map_err(failed("open", path))?;
     let written = || image.metadata().and_then(|image| image.modified()).map_err(failed("look at", path));
     let before = written()?;
     let size_bytes = image.metadata().map_err(failed("look at", path))?.len();
     let mut all = Blocks::default();
     all.insert(0..size_bytes);
+    find_same(&image, path, size_bytes, sums)?.into_iter().for_each(|part| all.remove(part));
     let mut out = RecordWriter::new(out);
     out.write(Record::Start { round: 0, size_bytes }).map_err(SendError::Send)?;
     let mut reader = ImageReader::new(&image, path, size_bytes);

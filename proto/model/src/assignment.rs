@@ -104,6 +104,12 @@ pub enum VolumeDuty {
         copy: VolumeDir,
         /// How long after one state the next is sent, in milliseconds.
         every_ms: u64,
+        /// Volumes with the same value are one consistency group, and are sent as one snapshot.
+        group: VolumeDir,
+        /// As in [`crate::volume::Volume`].
+        generation: u64,
+        /// Whether no task can write to the volume until `generation` rises. One more snapshot is then enough.
+        idle: bool,
     },
     /// Keeps a second copy, and takes its changes.
     Keep {
@@ -114,13 +120,30 @@ pub enum VolumeDuty {
     },
 }
 
-/// A node has a new state of a second copy.
+/// What a node reports about the replica of one volume. The reports for a consistency group are sent together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyReport {
     /// The copy.
     pub dir: VolumeDir,
-    /// As in [`crate::volume::VolumeCopy`].
-    pub at_ms: u64,
+    /// How the last attempt to update the replica ended.
+    pub outcome: ReplicationOutcome,
+}
+
+/// How an attempt to update a replica ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplicationOutcome {
+    /// The replica's node has committed a snapshot.
+    Stored {
+        /// As in [`crate::volume::VolumeCopy`].
+        at_ms: u64,
+        /// The volume's generation, if the volume was idle when the snapshot began.
+        idle_generation: Option<u64>,
+    },
+    /// The volume's node can't deliver a snapshot.
+    Failed {
+        /// The error message.
+        reason: String,
+    },
 }
 
 /// One side's part in a migration.

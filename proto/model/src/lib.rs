@@ -20,6 +20,7 @@ pub mod job;
 pub mod migration;
 pub mod node;
 pub mod places;
+pub mod replication;
 pub mod resources;
 pub mod sandbox;
 pub mod schedule;

@@ -37,6 +37,9 @@ pub struct Node {
     /// Whether the leader misses its heartbeats, while it isn't lost yet. Users are told; nothing is decided by it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub silent: bool,
+    /// Whether its agent reports that the disk is nearly full. The node gets no new tasks or replicas meanwhile.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_pressure: bool,
     /// The tasks that couldn't leave when the present drain last had nothing to move. Written by the planner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_by_drain: Option<BTreeSet<TaskId>>,
@@ -51,7 +54,7 @@ pub type LabelChanges = BTreeMap<String, Option<String>>;
 impl Node {
     /// Whether a task may be placed on it at all.
     pub fn is_open(&self) -> bool {
-        self.liveness == Liveness::Ready && !self.cordoned && !self.draining
+        self.liveness == Liveness::Ready && !self.cordoned && !self.draining && !self.disk_pressure
     }
 }
 

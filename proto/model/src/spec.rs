@@ -141,8 +141,7 @@ impl WorkloadSpec {
         if self.kind == WorkloadKind::Daemon {
             return NodeLossPolicy::Wait;
         }
-        let mut volumes = self.template.containers.iter().flat_map(|container| &container.volumes);
-        let waits = volumes.any(|volume| volume.copies < 2);
+        let waits = self.template.has_volumes() && self.template.replication().is_none();
         let unless_chosen = if waits { NodeLossPolicy::Wait } else { NodeLossPolicy::Restart };
         self.on_node_loss.unwrap_or(unless_chosen)
     }
@@ -334,6 +333,12 @@ pub struct VolumeMount {
         with = "duration"
     )]
     pub copy_every: Duration,
+    /// The most recent writes that an automatic failover may lose. See [`crate::replication::ReplicationPolicy`] for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
+    pub max_lag: Option<Duration>,
+    /// How much of a node's disk capacity is set aside for the volume. Not set: its whole size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserve: Option<MemoryBytes>,
     /// Whether an empty volume gets what the image has at its path, before the container starts.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub from_image: bool,
@@ -356,6 +361,11 @@ impl VolumeMount {
     /// How often the second copy gets a new state if the user doesn't choose a time.
     pub fn default_copy_every() -> Duration {
         Duration::from_secs(60)
+    }
+
+    /// What the volume counts for in a node's disk capacity, in bytes.
+    pub fn reserved_bytes(&self) -> u64 {
+        self.reserve.unwrap_or(self.size).0
     }
 
     fn is_default_size(size: &MemoryBytes) -> bool {

@@ -259,6 +259,21 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
             format!("{field}.copyEvery"),
             format!("{} is not between 5s and 1day", humantime::format_duration(volume.copy_every)),
         );
+        found.check(
+            volume.max_lag.is_none() || volume.copies > 1,
+            format!("{field}.maxLag"),
+            "applies to a replica only: add `copies: 2`",
+        );
+        found.check(
+            volume.max_lag.is_none_or(|max_lag| max_lag > volume.copy_every),
+            format!("{field}.maxLag"),
+            format!("must be longer than copyEvery ({})", humantime::format_duration(volume.copy_every)),
+        );
+        found.check(
+            (1..=size).contains(&volume.reserved_bytes()) || volume.reserve.is_none(),
+            format!("{field}.reserve"),
+            format!("must be more than 0, and at most the size ({})", volume.size),
+        );
         let clash = before.iter().find(|other| is_within(&other.mount_path, &volume.mount_path));
         let problem = clash.map(|other| format!("one of it and {:?} lies in the other", other.mount_path));
         found.check(clash.is_none(), format!("{field}.mountPath"), problem.unwrap_or_default());

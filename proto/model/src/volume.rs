@@ -22,8 +22,17 @@ impl VolumeId {
     /// The name that a volume gets when its slot goes on without it.
     #[must_use]
     pub fn left_behind(&self, number: u32) -> VolumeId {
-        let name = self.name.split('.').next().unwrap_or_default();
-        VolumeId { task: self.task.clone(), name: format!("{name}.{number}") }
+        VolumeId { task: self.task.clone(), name: format!("{}.{number}", self.base_name()) }
+    }
+
+    /// The name without the number of a volume that was left behind.
+    pub fn base_name(&self) -> &str {
+        self.name.split_once('.').map_or(&self.name, |(name, _)| name)
+    }
+
+    /// The number of a volume that was left behind. Volumes that were left behind together have the same number.
+    pub fn number(&self) -> Option<&str> {
+        self.name.split_once('.').map(|(_, number)| number)
     }
 
     /// Whether the slot goes on without this volume.
@@ -167,6 +176,48 @@ pub struct Volume {
     /// The second copy, if one is wanted and a node was found for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<VolumeCopy>,
+    /// The last complete replica, while `copy` is still being created on another node. It receives no more snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retired_replica: Option<VolumeCopy>,
+    /// Why the replica is behind or missing. Cleared by the next snapshot that arrives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication_error: Option<String>,
+    /// Rises each time a task is placed on the volume, and so may write to it.
+    pub generation: u64,
+    /// What the volume counts for in the disk capacity of each node that holds it, in bytes.
+    pub reserved_bytes: u64,
+    /// The node that a user has asked to move the volume to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<NodeName>,
+    /// The Compose project whose workload last used the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+}
+
+impl Volume {
+    /// A volume without replicas, whose whole size is reserved, and to which nothing has been written.
+    pub fn new(id: VolumeId, node: NodeName, dir: VolumeDir, size_bytes: u64, created_ms: u64) -> Volume {
+        Volume {
+            id,
+            node,
+            dir,
+            size_bytes,
+            created_ms,
+            used: false,
+            copy: None,
+            retired_replica: None,
+            replication_error: None,
+            generation: 0,
+            reserved_bytes: size_bytes,
+            destination: None,
+            project: None,
+        }
+    }
+
+    /// The current replica and the retired one, as far as they exist.
+    pub fn replicas(&self) -> impl Iterator<Item = &VolumeCopy> {
+        self.copy.iter().chain(&self.retired_replica)
+    }
 }
 
 /// A second copy of a volume. It always is a whole state: one that a power cut could have left.
@@ -178,7 +229,13 @@ pub struct VolumeCopy {
     pub dir: VolumeDir,
     /// Of when it is, in Unix milliseconds by the clock of the node with the volume. There is nothing yet if not set.
     pub at_ms: Option<u64>,
+    /// Whether the replica has every write: its snapshot was taken after the last task had stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_sync: bool,
 }
+
+/// The label that names the Compose project of a workload.
+pub const PROJECT_LABEL: &str = "compose";
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,8 @@ use crate::v1 as wire;
 use crate::v1::volume_duty::Duty;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointAssignment, CopyReport, ImageAssignment, ImageReport,
-    MigrationAssignment, PeerNode, TaskAssignment, TaskReport, VolumeAssignment, VolumeDuty,
+    MigrationAssignment, PeerNode, ReplicationOutcome, TaskAssignment, TaskReport, VolumeAssignment,
+    VolumeDuty,
 };
 use dray_model::ids::{Epoch, NodeName};
 use dray_model::several::{CONTAINERS_MAX, ContainerStatus};
@@ -101,8 +102,9 @@ impl TryFrom<wire::VolumeAssignment> for VolumeAssignment {
 fn duty((dir, duty): (VolumeDir, VolumeDuty)) -> wire::VolumeDuty {
     let duty = match duty {
         VolumeDuty::Discard => Duty::Discard(true),
-        VolumeDuty::Send { node, to, copy, every_ms } => {
-            Duty::Send(wire::SendCopy { node: node.into(), to: to.to_string(), copy: copy.into(), every_ms })
+        VolumeDuty::Send { node, to, copy, every_ms, group, generation, idle } => {
+            let (node, to, copy, group) = (node.into(), to.to_string(), copy.into(), group.into());
+            Duty::Send(wire::SendCopy { node, to, copy, every_ms, group, generation, idle })
         }
         VolumeDuty::Keep { from, size_bytes } => Duty::Keep(wire::KeepCopy { from: from.into(), size_bytes }),
     };
@@ -118,6 +120,9 @@ fn duties(duties: Vec<wire::VolumeDuty>) -> Result<Vec<(VolumeDir, VolumeDuty)>,
                 to: parsed(&send.to, "volumes.to")?,
                 copy: parsed(&send.copy, "volumes.copy")?,
                 every_ms: send.every_ms,
+                group: parsed(&send.group, "volumes.group")?,
+                generation: send.generation,
+                idle: send.idle,
             },
             Duty::Keep(keep) => {
                 VolumeDuty::Keep { from: parsed(&keep.from, "volumes.from")?, size_bytes: keep.size_bytes }
@@ -372,14 +377,24 @@ impl TryFrom<wire::ContainerStatus> for ContainerStatus {
 
 impl From<CopyReport> for wire::CopyReport {
     fn from(r: CopyReport) -> Self {
-        wire::CopyReport { dir: r.dir.into(), at_ms: r.at_ms }
+        use wire::copy_report::Outcome;
+        let (outcome, idle_generation) = match r.outcome {
+            ReplicationOutcome::Stored { at_ms, idle_generation } => (Outcome::AtMs(at_ms), idle_generation),
+            ReplicationOutcome::Failed { reason } => (Outcome::Failure(reason), None),
+        };
+        wire::CopyReport { dir: r.dir.into(), outcome: Some(outcome), idle_generation }
     }
 }
 
 impl TryFrom<wire::CopyReport> for CopyReport {
     type Error = Invalid;
     fn try_from(r: wire::CopyReport) -> Result<Self, Invalid> {
-        Ok(CopyReport { dir: parsed(&r.dir, "copies.dir")?, at_ms: r.at_ms })
+        use wire::copy_report::Outcome;
+        let outcome = match required(r.outcome, "copies.outcome")? {
+            Outcome::AtMs(at_ms) => ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation },
+            Outcome::Failure(reason) => ReplicationOutcome::Failed { reason },
+        };
+        Ok(CopyReport { dir: parsed(&r.dir, "copies.dir")?, outcome })
     }
 }
 

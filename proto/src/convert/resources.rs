@@ -116,6 +116,7 @@ impl From<Node> for wire::Node {
             draining: node.draining,
             deleting: node.deleting,
             silent: node.silent,
+            disk_pressure: node.disk_pressure,
             peer_address: node.about.peer_address.to_string(),
             underlay_ip: node.about.underlay_ip.to_string(),
             overlay_ip: node.overlay_ip.to_string(),

@@ -350,6 +350,8 @@ impl From<spec::VolumeMount> for wire::VolumeMount {
             size_bytes: volume.size.0,
             copies: volume.copies,
             copy_every_ms: millis(volume.copy_every),
+            max_lag_ms: volume.max_lag.map(millis),
+            reserve_bytes: volume.reserve.map(|reserve| reserve.0),
         }
     }
 }
@@ -368,6 +370,8 @@ impl From<wire::VolumeMount> for spec::VolumeMount {
             size,
             copies: if volume.copies == 0 { spec::VolumeMount::default_copies() } else { volume.copies },
             copy_every: duration(volume.copy_every_ms, spec::VolumeMount::default_copy_every()),
+            max_lag: volume.max_lag_ms.map(Duration::from_millis),
+            reserve: volume.reserve_bytes.map(MemoryBytes),
         }
     }
 }

@@ -15,6 +15,7 @@ mod copies;
 mod daemons;
 mod departure;
 mod difference;
+mod failover;
 mod growth;
 mod hold;
 mod images;
@@ -64,10 +65,11 @@ pub fn is_known(state: &State, op: &Op) -> bool {
     else {
         return false;
     };
-    let Op::Report { discarded_volumes, copies, .. } = op else { return false };
+    let Op::Report { discarded_volumes, copies, disk_pressure, .. } = op else { return false };
     migrations.is_empty()
         && discarded_volumes.is_empty()
         && copies.is_empty()
+        && disk_pressure.is_none_or(|now| state.node(node).is_some_and(|node| node.disk_pressure == now))
         && tasks.iter().all(|report| report::is_known(state, node, report))
         && images.iter().all(|report| images::is_known(state, node, report))
         && checkpoints.iter().all(|report| checkpoints::is_known(state, node, report))
@@ -125,10 +127,14 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         }
         Op::DeleteVolume { id } => volumes::delete(state, id),
         Op::AttachVolume { id, to } => volumes::attach(state, id, to),
-        Op::ImportVolume { id, node, dir, size_bytes } => volumes::import(state, id, node, dir, *size_bytes),
+        Op::ImportVolume { node, volumes } => volumes::import(state, node, volumes),
+        Op::ForceFailover { task } => failover::force(state, task),
+        Op::MoveVolume { id, node } => failover::request_move(state, id, node),
+        Op::PromoteReplica { id } => failover::promote(state, id),
+        Op::NoteReplicationError { id, reason } => copies::note_error(state, id, reason),
         Op::CopyVolume { id, node } => copies::begin(state, id, node),
         Op::EndCopy { id } => copies::end(state, id),
-        Op::TakeOver { task } => copies::take_over(state, task),
+        Op::TakeOver { task } => failover::take_over(state, task),
         Op::RemoveWorkload { name } => workloads::remove(state, name),
         Op::UndoWorkload { name, to, etag } => updates::undo(state, name, *to, etag.as_deref()),
         Op::HoldUpdate { name, paused } => updates::hold(state, name, *paused),
@@ -191,10 +197,12 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             all_checkpoints,
             discarded_volumes,
             copies,
+            disk_pressure,
         } => {
             nodes::check_session(state, node, *session)?;
             volumes::discarded(state, node, discarded_volumes);
             copies::news(state, node, copies);
+            disk_pressure.iter().for_each(|now| nodes::note_disk_pressure(state, node, *now));
             if *all_checkpoints {
                 checkpoints::forget_unnamed(state, node, checkpoints);
             }

@@ -14,6 +14,7 @@ mod checkpoints;
 
 pub use checkpoints::Duties;
 
+use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, ImageAssignment, MigrationAssignment, PeerNode, TaskAssignment,
@@ -22,7 +23,7 @@ use dray_model::assignment::{
 use dray_model::ids::{Epoch, MigrationId, NodeName};
 use dray_model::image::Image;
 use dray_model::migration::{Freeze, Side};
-use dray_model::spec::{Container, NodeLossPolicy, VolumeMount};
+use dray_model::spec::{Container, NodeLossPolicy};
 use dray_model::{Desired, Liveness, Migration, MigrationPhase, Node, Task, TaskPhase, Volume, VolumeDir};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -125,17 +126,22 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeDuty> {
             return Some((copy.dir.clone(), VolumeDuty::Keep { from, size_bytes }));
         }
         let to = state.node(&copy.node).filter(|_| volume.node == *node)?.about.peer_address;
-        let (node, every_ms) = (copy.node.clone(), copy_every_ms(state, volume));
-        Some((volume.dir.clone(), VolumeDuty::Send { node, to, copy: copy.dir.clone(), every_ms }))
+        let group = VolumeGroup::of(state, volume);
+        // A part of a group is never sent alone, and a replica that is in sync needs nothing.
+        group.replica_node().filter(|_| !group.is_in_sync())?;
+        let every = group.policy().unwrap_or_default().interval;
+        let duty = VolumeDuty::Send {
+            node: copy.node.clone(),
+            to,
+            copy: copy.dir.clone(),
+            every_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
+            group: group.first().dir.clone(),
+            generation: volume.generation,
+            idle: group.is_idle(),
+        };
+        Some((volume.dir.clone(), duty))
     });
     discarded.chain(copied).collect()
-}
-
-fn copy_every_ms(state: &State, volume: &Volume) -> u64 {
-    let workload = state.workload(&volume.id.task.workload);
-    let mut wanted = workload.into_iter().flat_map(|workload| workload.spec.template.volumes());
-    let every = wanted.find(|wanted| wanted.name == volume.id.name).map(|wanted| wanted.copy_every);
-    u64::try_from(every.unwrap_or_else(VolumeMount::default_copy_every).as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Undecided ones concern both sides; later the target works until it has

@@ -111,16 +111,24 @@ pub enum Op {
         /// Its name from then on.
         to: VolumeId,
     },
-    /// Names a volume that a user's import has brought to a node.
+    /// Names the volumes that a user's import has brought to a node.
     ImportVolume {
-        /// Its name; the next free number is added if there is one of that name.
-        id: VolumeId,
-        /// The node that has it.
+        /// The node that has them.
         node: NodeName,
-        /// Where it is there.
-        dir: VolumeDir,
-        /// The size of its file system.
-        size_bytes: u64,
+        /// Volumes of one slot. If a name is taken, all get the next free number.
+        volumes: Vec<ImportedVolume>,
+    },
+    /// Lets a task whose node is lost continue from its replica, however far behind that is.
+    ForceFailover {
+        /// The task.
+        task: TaskId,
+    },
+    /// Asks for an idle consistency group to be moved to another node.
+    MoveVolume {
+        /// A member of the group.
+        id: VolumeId,
+        /// The destination. The group's present node cancels the move.
+        node: NodeName,
     },
     /// Notes that a user is about to enter an object or read its data. Only an event comes of it.
     NoteAccess {
@@ -351,9 +359,12 @@ pub enum Op {
         /// The directories of volumes that it has removed, as it was told.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         discarded_volumes: Vec<VolumeDir>,
-        /// Second copies of volumes on it that are newer states now.
+        /// Snapshots that its replicas have stored, and replicas that it fails to update.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         copies: Vec<CopyReport>,
+        /// Whether its disk is nearly full. `None`: unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        disk_pressure: Option<bool>,
     },
 
     /// Fills a slot of a workload with a task.
@@ -371,16 +382,28 @@ pub enum Op {
         /// Its owner to be.
         node: NodeName,
     },
-    /// Has a node keep a second copy of a volume.
+    /// Has a node keep the replica of a consistency group. A complete replica elsewhere is retired.
     CopyVolume {
-        /// The volume.
+        /// A member of the group.
         id: VolumeId,
         /// The node.
         node: NodeName,
     },
-    /// Gives up the second copy of a volume.
+    /// Gives up the replicas of a consistency group.
     EndCopy {
-        /// The volume.
+        /// A member of the group.
+        id: VolumeId,
+    },
+    /// Records why the replica of a consistency group is behind or missing.
+    NoteReplicationError {
+        /// A member of the group.
+        id: VolumeId,
+        /// The reason, for users.
+        reason: String,
+    },
+    /// Makes the in-sync replica of an idle consistency group its primary.
+    PromoteReplica {
+        /// A member of the group.
         id: VolumeId,
     },
     /// Lets a task go on from the second copies of its volumes, whose node is lost.
@@ -506,6 +529,17 @@ pub enum Op {
         /// Its name.
         name: WorkloadName,
     },
+}
+
+/// A volume that an import has stored on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportedVolume {
+    /// The name that the user asked for.
+    pub id: VolumeId,
+    /// Where it is on the node.
+    pub dir: VolumeDir,
+    /// The size of its file system.
+    pub size_bytes: u64,
 }
 
 impl Op {

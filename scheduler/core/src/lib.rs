@@ -27,6 +27,7 @@ pub mod place;
 pub mod plan;
 pub mod refusal;
 pub mod replica;
+pub mod replication;
 mod spares;
 pub mod state;
 #[cfg(test)]

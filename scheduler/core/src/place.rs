@@ -9,7 +9,9 @@ mod shortage;
 mod tally;
 mod terms;
 
-pub(crate) use moving::{Aim, check_leaves, check_move_within, check_moves, has_nothing_to_carry, to_drain};
+pub(crate) use moving::{
+    Aim, check_leaves, check_move_within, check_moves, has_nothing_to_carry, idle_volumes_to_drain, to_drain,
+};
 pub use moving::{Move, Wish, check_move, choose};
 pub(crate) use ranking::siblings;
 pub use ranking::{Ranking, Room};
@@ -19,6 +21,7 @@ pub(crate) use terms::checkpoint_terms;
 
 use crate::checkpoints::{Start, needed};
 use crate::refusal::Obstacle;
+use crate::replication::VolumeGroup;
 use crate::state::{State, disk, needs};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::node::Capabilities;
@@ -104,7 +107,7 @@ impl Needs {
         let there = |name: &str| {
             // A checkpoint brings its own.
             let mut there = state.volumes().of_slot(task).filter(|_| home.is_some() && carried.is_none());
-            there.find(|volume| volume.id.name == name).map_or(0, |volume| volume.size_bytes)
+            there.find(|volume| volume.id.name == name).map_or(0, |volume| volume.reserved_bytes)
         };
         let amounts = needs(&spec.template).plus(disk(wanted_bytes(&spec.template, there)));
         Needs { leftovers: leftovers(state, task), carried, amounts, home, ..Needs::of_spec(spec) }
@@ -126,16 +129,19 @@ impl Needs {
 /// How many bytes the volumes of a template need beyond what is there of each.
 fn wanted_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
     let volumes = template.volumes();
-    volumes.map(|volume| volume.size.0.saturating_sub(there(&volume.name))).fold(0, u64::saturating_add)
+    volumes
+        .map(|volume| volume.reserved_bytes().saturating_sub(there(&volume.name)))
+        .fold(0, u64::saturating_add)
 }
 
 /// The node where a task has to start because its volumes are there. If that node is lost, a user may have chosen to go on without
-/// them; but not if there are second copies, which will be used soon.
+/// them; but a task with replicated volumes never starts empty: it waits for a failover, or for the node.
 fn home(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<Home> {
     let volume = state.volumes().of_slot(task).next().filter(|_| spec.template.has_volumes())?;
     let is_lost = state.node(&volume.node).is_none_or(|node| node.liveness == Liveness::Lost);
     let is_chosen = spec.on_node_loss.is_some_and(NodeLossPolicy::is_leased);
-    let goes_on = is_lost && is_chosen && state.heir(task).is_none();
+    let has_replica = VolumeGroup::of(state, volume).complete_replica().is_some();
+    let goes_on = is_lost && is_chosen && !has_replica && spec.template.replication().is_none();
     (!goes_on).then(|| Home { node: volume.node.clone(), volume: Some(volume.id.clone()) })
 }
 
@@ -167,11 +173,7 @@ fn feasible_with(needs: &Needs, node: &Node, free: Amounts) -> Result<(), Obstac
         Some(home) => check_home(home, node)?,
         None => check_open(node)?,
     }
-    check_selector(&needs.selector, node)?;
-    if needs.packet_filter && !node.about.capabilities.packet_filter {
-        return Err(Obstacle::NoPacketFilter);
-    }
-    check_host_paths(needs, &node.about.capabilities)?;
+    check_suits(needs, node)?;
     if let Some(carried) = &needs.carried {
         terms::check_target(carried, &node.about.capabilities)?;
     }
@@ -179,6 +181,15 @@ fn feasible_with(needs: &Needs, node: &Node, free: Amounts) -> Result<(), Obstac
         return Err(Obstacle::Leftover { migration: *migration });
     }
     check_room(needs.amounts, free)
+}
+
+/// Whether a node has the labels and facilities that a task needs.
+pub(crate) fn check_suits(needs: &Needs, node: &Node) -> Result<(), Obstacle> {
+    check_selector(&needs.selector, node)?;
+    if needs.packet_filter && !node.about.capabilities.packet_filter {
+        return Err(Obstacle::NoPacketFilter);
+    }
+    check_host_paths(needs, &node.about.capabilities)
 }
 
 /// A task is at home where its volumes are, also if an operator keeps others away. If the node is being drained, the task moves
@@ -215,6 +226,7 @@ fn check_open(node: &Node) -> Result<(), Obstacle> {
         Liveness::Lost => Err(Obstacle::Lost),
         Liveness::Ready if node.draining => Err(Obstacle::Draining),
         Liveness::Ready if node.cordoned => Err(Obstacle::Cordoned),
+        Liveness::Ready if node.disk_pressure => Err(Obstacle::DiskPressure),
         Liveness::Ready => Ok(()),
     }
 }

@@ -137,7 +137,7 @@ pub fn plan(state: &State, now_ms: u64, config: &Config) -> Plan {
     drain::plan_removals(state, &mut plan);
     queue::plan_turns(state, config, &mut plan);
     // Before placing: a task is placed where its volumes are.
-    copies::plan_copies(state, now_ms, config, &mut plan);
+    copies::plan_failovers(state, now_ms, config, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
     let mut spares = Spares::new(state);
@@ -145,6 +145,8 @@ pub fn plan(state: &State, now_ms: u64, config: &Config) -> Plan {
     let mut room = Room::with_silent(state, &config.silent);
     placement::plan_placements(&mut room, &mut plan);
     drain::plan_moves(&mut room, &mut spares, now_ms, config, &mut plan);
+    // After placing and moving: tasks come first for disk capacity.
+    copies::plan_copies(&mut room, now_ms, config, &mut plan);
     // After the moves: neither keeps the other from ever happening.
     checkpoints::plan_due(state, now_ms, &mut plan);
     plan

@@ -387,6 +387,22 @@ pub enum Refusal {
         /// Its node.
         node: NodeName,
     },
+    /// A user's failover isn't possible.
+    #[error("{task} can't fail over: {why}")]
+    NoFailover {
+        /// The task.
+        task: TaskId,
+        /// What is in the way.
+        why: String,
+    },
+    /// A volume can't be attached or moved as asked.
+    #[error("volume {id} {why}")]
+    VolumeUnavailable {
+        /// The volume.
+        id: VolumeId,
+        /// What is in the way, and what to do.
+        why: String,
+    },
     /// Its task may write to it.
     #[error(
         "task {task} uses volume {id}; scale its workload down first (`--wait` until the task has ended), or delete the workload"
@@ -404,7 +420,9 @@ pub enum Refusal {
         id: VolumeId,
     },
     /// A task can only run where all of its volumes are.
-    #[error("volume {id} is on {node}, but {other} of the same task is on {there}")]
+    #[error(
+        "volume {id} is on {node}, but {other} of the same task is on {there}; `clusterctl volume move {id} --to {there}` brings them together"
+    )]
     VolumesApart {
         /// The volume.
         id: VolumeId,
@@ -532,6 +550,8 @@ impl Refusal {
             | Refusal::SecretInUse { .. }
             | Refusal::VolumeInUse { .. }
             | Refusal::VolumeAway { .. }
+            | Refusal::NoFailover { .. }
+            | Refusal::VolumeUnavailable { .. }
             | Refusal::VolumesApart { .. }
             | Refusal::NodeHasVolumes { .. }
             | Refusal::NodeReady { .. }
@@ -558,6 +578,9 @@ pub enum Obstacle {
     /// An operator is emptying it.
     #[error("it is being drained")]
     Draining,
+    /// Its agent reports too little free disk space.
+    #[error("its disk is nearly full")]
+    DiskPressure,
     /// It lacks a label of the node selector.
     #[error("it has no label {label}")]
     Label {
@@ -673,6 +696,7 @@ impl Obstacle {
             Obstacle::Lost
             | Obstacle::Cordoned
             | Obstacle::Draining
+            | Obstacle::DiskPressure
             | Obstacle::Label { .. }
             | Obstacle::NoCriu
             | Obstacle::OlderCriu { .. }

@@ -35,6 +35,7 @@ pub use volumes::Volumes;
 use crate::council::Councils;
 use crate::level::Level;
 use crate::outcome::{Change, Concerned};
+use crate::replication::VolumeGroup;
 use dray_model::address::ClusterCidr;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
@@ -359,16 +360,14 @@ impl State {
         self.tables.carried_volumes(id)
     }
 
-    /// The node from which a slot can go on although the node with its volumes is lost: it has second copies of all of them.
-    pub(crate) fn heir(&self, slot: &TaskId) -> Option<&NodeName> {
-        let is = |name: &NodeName, liveness| self.node(name).is_some_and(|node| node.liveness == liveness);
-        let copy = |volume: &'_ Volume| {
-            let copy = volume.copy.as_ref().filter(|copy| copy.at_ms.is_some())?;
-            (is(&volume.node, Liveness::Lost) && is(&copy.node, Liveness::Ready)).then(|| copy.node.clone())
-        };
-        let heirs: Option<BTreeSet<NodeName>> = self.volumes().of_slot(slot).map(copy).collect();
-        let heir = heirs.filter(|heirs| heirs.len() == 1)?.pop_first()?;
-        self.node(&heir).map(|node| &node.name)
+    /// Whether a slot can go on although the node with its volumes is lost: another node has a recent replica of all of them.
+    pub(crate) fn has_heir(&self, slot: &TaskId) -> bool {
+        VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
+    }
+
+    /// Whether a node is in the cluster and isn't lost.
+    pub(crate) fn is_ready(&self, node: &NodeName) -> bool {
+        self.node(node).is_some_and(|node| node.liveness == Liveness::Ready)
     }
 
     /// The task that uses a volume: that of its slot, as long as some node may run it or its workload wants it. A task that waits

@@ -3,18 +3,25 @@
 use super::error::{of_refusal, parsed, relayed};
 use super::stream::{Boxed, relay, until_broken};
 use super::{Api, WriteOptions, gone};
-use dray_model::{Epoch, Liveness, NodeName, Volume, VolumeDir, VolumeId};
+use dray_model::{Liveness, NodeName, TaskId, Volume, VolumeDir, VolumeId};
 use dray_proto::convert::Invalid;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use futures::StreamExt;
+use futures::future::join_all;
+use scheduler_core::command::ImportedVolume;
+use scheduler_core::replication::VolumeGroup;
 use scheduler_core::{Op, Refusal, State};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Request, Response, Status, Streaming};
 use wire::import_volume_request::Message;
 use wire::store_volume_request::Message as Stored;
 use wire::volumes_server::Volumes;
+
+/// How long a list waits for the nodes to say how full their volumes are.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
 impl Volumes for Api {
@@ -25,10 +32,14 @@ impl Volumes for Api {
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListVolumesResponse>, Status> {
         let list = self.read_list(request.get_ref(), |state| {
-            let volumes = state.volumes().records().values().map(|volume| render(state, volume)).collect();
-            wire::ListVolumesResponse { volumes, index: state.applied() }
+            (render_all(state, state.volumes().records().values()), dirs_by_node(state))
         });
-        Ok(Response::new(list.await?))
+        let (mut list, dirs) = list.await?;
+        let measured = join_all(dirs.into_iter().map(|(node, dirs)| self.measure(node, dirs))).await;
+        let mut usage: BTreeMap<_, _> =
+            measured.into_iter().flatten().flat_map(|answer| answer.usage).collect();
+        list.volumes.iter_mut().for_each(|volume| volume.usage = usage.remove(&volume.dir));
+        Ok(Response::new(list))
     }
 
     async fn delete(
@@ -58,14 +69,42 @@ impl Volumes for Api {
         Ok(Response::new(attached.ok_or_else(|| gone("the volume"))?))
     }
 
+    async fn failover(
+        &self,
+        request: Request<wire::FailoverRequest>,
+    ) -> Result<Response<wire::ListVolumesResponse>, Status> {
+        let request = request.into_inner();
+        let task: TaskId = parsed(&request.task, "task")?;
+        let op = Op::ForceFailover { task: task.clone() };
+        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        let volumes = self.write(op, options, |state, _| render_all(state, state.volumes().of_slot(&task)));
+        Ok(Response::new(volumes.await?))
+    }
+
+    async fn r#move(
+        &self,
+        request: Request<wire::MoveVolumeRequest>,
+    ) -> Result<Response<wire::Volume>, Status> {
+        let request = request.into_inner();
+        let id: VolumeId = parsed(&request.name, "name")?;
+        let op = Op::MoveVolume { id: id.clone(), node: parsed(&request.node, "node")? };
+        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        let moving = self.write(op, options, |state, _| named(state, &id)).await?;
+        Ok(Response::new(moving.ok_or_else(|| gone("the volume"))?))
+    }
+
     async fn export(
         &self,
         request: Request<wire::GetRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
-        let id: VolumeId = parsed(&request.into_inner().name, "name")?;
-        let (node, address, dir) = self.read(|state| home(state, &id)).await?.map_err(of_refusal)?;
-        self.note_access(format!("volume/{id}"), "Export", format!("from {node}")).await?;
-        let request = wire::ExportVolumeRequest { dir: dir.to_string() };
+        let (task, id) = selection(&request.into_inner().name)?;
+        let found = self.read(|state| home(state, &task, id.as_ref())).await?;
+        let (node, address, volumes) = found.map_err(of_refusal)?;
+        for volume in &volumes {
+            self.note_access(format!("volume/{}", volume.id), "Export", format!("from {node}")).await?;
+        }
+        let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
+        let request = wire::ExportVolumeRequest { dirs: dirs.collect() };
         let answer = self.agents.of(&node, address)?.export_volume(request).await;
         let chunks = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
@@ -74,30 +113,80 @@ impl Volumes for Api {
     async fn import(
         &self,
         request: Request<Streaming<wire::ImportVolumeRequest>>,
-    ) -> Result<Response<wire::Volume>, Status> {
+    ) -> Result<Response<wire::ListVolumesResponse>, Status> {
         let mut file = request.into_inner();
         let first = file.message().await?.and_then(|request| request.message);
         let Some(Message::Name(name)) = first else {
             return Err(Invalid::field("name", "is missing").into());
         };
-        let id: VolumeId = parsed(&name, "name")?;
-        let (place, dir) = self.read(|state| place_for(state, &id)).await?;
+        let (task, id) = selection(&name)?;
+        let (place, created_ms) = self.read(|state| (place_for(state, &task), state.clock_ms())).await?;
         let Place { node, address, most_bytes } = place.ok_or_else(|| {
             with_reason(Code::Unavailable, "NoNode", "no node is ready to take the volume; start an agent")
         })?;
-        let start = wire::StoreVolumeStart { dir: dir.to_string(), most_bytes };
+        // Other imports may begin before there is another entry in the log, also through other schedulers.
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
+        let name = id.map(|id| id.name).unwrap_or_default();
+        let start = wire::StoreVolumeStart { task: task.to_string(), name, most_bytes, created_ms, number };
         let (messages, broken) = until_broken(Stored::Start(start), file.map(stored), |_| Ok(()));
         let messages = messages.map(|message| wire::StoreVolumeRequest { message: Some(message) });
         let answer = self.agents.of(&node, address)?.import_volume(messages).await;
         if let Some(status) = broken.take() {
             return Err(status);
         }
-        let size_bytes = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner().size_bytes;
-        let op = Op::ImportVolume { id, node, dir: dir.clone(), size_bytes };
+        let stored = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner().volumes;
+        let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
+        let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
         let options = WriteOptions { request_id: String::new(), validate_only: false };
-        let imported = self.write(op, options, |state, _| in_dir(state, &dir)).await?;
-        Ok(Response::new(imported.ok_or_else(|| gone("the volume"))?))
+        let imported = self.write(Op::ImportVolume { node, volumes }, options, |state, _| {
+            render_all(state, state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir)))
+        });
+        Ok(Response::new(imported.await?))
     }
+}
+
+impl Api {
+    /// Asks a node how full its volumes are. A node that doesn't answer in time leaves gaps in the list.
+    async fn measure(
+        &self,
+        (node, address): (NodeName, SocketAddr),
+        dirs: Vec<String>,
+    ) -> Option<wire::MeasureVolumesResponse> {
+        let mut agent = self.agents.of(&node, address).ok()?;
+        let answer =
+            tokio::time::timeout(USAGE_TIMEOUT, agent.measure_volumes(wire::MeasureVolumesRequest { dirs }));
+        Some(answer.await.ok()?.ok()?.into_inner())
+    }
+}
+
+/// The directories of the volumes on each node that answers its heartbeats.
+fn dirs_by_node(state: &State) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> {
+    let mut dirs: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for volume in state.volumes().records().values() {
+        if let Some(node) =
+            state.node(&volume.node).filter(|node| node.liveness == Liveness::Ready && !node.silent)
+        {
+            dirs.entry((node.name.clone(), node.about.peer_address))
+                .or_default()
+                .push(volume.dir.to_string());
+        }
+    }
+    dirs
+}
+
+/// Parses `TASK`, which means all volumes of the task, or `TASK/NAME`.
+fn selection(name: &str) -> Result<(TaskId, Option<VolumeId>), Status> {
+    if !name.contains('/') {
+        return Ok((parsed(name, "name")?, None));
+    }
+    let id: VolumeId = parsed(name, "name")?;
+    Ok((id.task.clone(), Some(id)))
+}
+
+fn imported(stored: &wire::StoredVolume) -> Result<ImportedVolume, Status> {
+    let (id, dir) = (parsed(&stored.name, "volumes.name")?, parsed(&stored.dir, "volumes.dir")?);
+    Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
 }
 
 /// One message of an import, for the agent.
@@ -108,13 +197,23 @@ fn stored(message: Result<wire::ImportVolumeRequest, Status>) -> Result<Stored, 
     }
 }
 
-/// The node that has a volume, and where it is there.
-fn home(state: &State, id: &VolumeId) -> Result<(NodeName, SocketAddr, VolumeDir), Refusal> {
-    let volume = state.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })?;
-    let node = state.node(&volume.node).filter(|node| node.liveness == Liveness::Ready);
-    let lost = || Refusal::VolumeAway { id: id.clone(), node: volume.node.clone() };
-    let node = node.ok_or_else(lost)?;
-    Ok((node.name.clone(), node.about.peer_address, volume.dir.clone()))
+/// One volume or all of a task's, and the node that has them.
+fn home(
+    state: &State,
+    task: &TaskId,
+    id: Option<&VolumeId>,
+) -> Result<(NodeName, SocketAddr, Vec<Volume>), Refusal> {
+    let volumes: Vec<Volume> = match id {
+        Some(id) => vec![state.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })?.clone()],
+        None => {
+            let unknown = || Refusal::UnknownVolume { id: VolumeId { task: task.clone(), name: "*".into() } };
+            VolumeGroup::of_slot(state, task).ok_or_else(unknown)?.volumes().cloned().collect()
+        }
+    };
+    let Volume { id, node, .. } = &volumes[0];
+    let lost = || Refusal::VolumeAway { id: id.clone(), node: node.clone() };
+    let node = state.node(node).filter(|node| node.liveness == Liveness::Ready).ok_or_else(lost)?;
+    Ok((node.name.clone(), node.about.peer_address, volumes))
 }
 
 /// A node that can take a volume.
@@ -125,25 +224,21 @@ struct Place {
     most_bytes: u64,
 }
 
-/// Where a new volume goes: to the others of its slot, or else where most room is.
-fn place_for(state: &State, id: &VolumeId) -> (Option<Place>, VolumeDir) {
-    let others: Vec<&NodeName> = state.volumes().of_slot(&id.task).map(|other| &other.node).collect();
+/// Where new volumes go: to the others of their slot, or else to the open node with the most capacity.
+fn place_for(state: &State, slot: &TaskId) -> Option<Place> {
+    let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-    let best = ready.max_by_key(|node| (others.contains(&&node.name), state.free(node).disk_bytes));
-    let place = best.map(|node| Place {
-        node: node.name.clone(),
-        address: node.about.peer_address,
-        most_bytes: state.free(node).disk_bytes,
-    });
-    // Other imports may begin before there is another entry in the log, also through other schedulers.
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
-    (place, VolumeDir::new(id, state.clock_ms(), Epoch(0)).imported(number))
+    let best = ready
+        .max_by_key(|node| (others.contains(&&node.name), node.is_open(), state.free(node).disk_bytes))?;
+    // A volume that reserves less than its size can be restored, even if no node could reserve all of it.
+    let sparse = state.volumes().all_of_slot(slot).filter(|volume| volume.reserved_bytes < volume.size_bytes);
+    let most_bytes = sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
+    Some(Place { node: best.name.clone(), address: best.about.peer_address, most_bytes })
 }
 
-fn in_dir(state: &State, dir: &VolumeDir) -> Option<wire::Volume> {
-    let mut volumes = state.volumes().records().values();
-    volumes.find(|volume| volume.dir == *dir).map(|volume| render(state, volume))
+fn render_all<'a>(state: &State, volumes: impl Iterator<Item = &'a Volume>) -> wire::ListVolumesResponse {
+    let volumes = volumes.map(|volume| render(state, volume)).collect();
+    wire::ListVolumesResponse { volumes, index: state.applied() }
 }
 
 fn named(state: &State, id: &VolumeId) -> Option<wire::Volume> {
@@ -161,5 +256,16 @@ fn render(state: &State, volume: &Volume) -> wire::Volume {
         copy_node: volume.copy.as_ref().map(|copy| copy.node.to_string()).unwrap_or_default(),
         copy_dir: volume.copy.as_ref().map(|copy| copy.dir.to_string()).unwrap_or_default(),
         copy_ms: volume.copy.as_ref().and_then(|copy| copy.at_ms).unwrap_or_default(),
+        replica_in_sync: volume.copy.as_ref().is_some_and(|copy| copy.in_sync),
+        replication_error: volume.replication_error.clone().unwrap_or_default(),
+        retired_replica: volume.retired_replica.as_ref().map(|replica| wire::RetiredReplica {
+            node: replica.node.to_string(),
+            dir: replica.dir.to_string(),
+            at_ms: replica.at_ms.unwrap_or_default(),
+        }),
+        usage: None,
+        reserved_bytes: volume.reserved_bytes,
+        destination: volume.destination.as_ref().map(ToString::to_string).unwrap_or_default(),
+        project: volume.project.clone().unwrap_or_default(),
     }
 }

@@ -38,6 +38,7 @@ pub(super) struct Waiting {
     all_checkpoints: bool,
     discarded_volumes: Vec<VolumeDir>,
     copies: Vec<CopyReport>,
+    disk_pressure: Option<bool>,
     urgent: bool,
     warnings: Vec<(String, String)>,
     bytes: usize,
@@ -83,6 +84,7 @@ impl Waiting {
         self.all_checkpoints |= report.all_checkpoints;
         self.discarded_volumes.extend(discarded);
         self.copies.extend(copies);
+        self.disk_pressure = report.disk_pressure.or(self.disk_pressure);
         Ok(())
     }
 
@@ -109,6 +111,7 @@ impl Waiting {
             all_checkpoints: waiting.all_checkpoints,
             discarded_volumes: waiting.discarded_volumes,
             copies: waiting.copies,
+            disk_pressure: waiting.disk_pressure,
         })
     }
 
@@ -120,6 +123,7 @@ impl Waiting {
             && !self.all_checkpoints
             && self.discarded_volumes.is_empty()
             && self.copies.is_empty()
+            && self.disk_pressure.is_none()
     }
 }
 
@@ -131,6 +135,11 @@ fn shorten_texts(report: &mut wire::Report) {
     for warning in &mut report.warnings {
         shorten(&mut warning.reason, REASON_BYTES_MAX);
         shorten(&mut warning.message, MESSAGE_BYTES_MAX);
+    }
+    for copy in &mut report.copies {
+        if let Some(wire::copy_report::Outcome::Failure(reason)) = &mut copy.outcome {
+            shorten(reason, MESSAGE_BYTES_MAX);
+        }
     }
     for news in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.news.as_mut()) {
         match news {

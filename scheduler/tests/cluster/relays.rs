@@ -132,6 +132,13 @@ impl Peer for FakePeer {
         not_here()
     }
 
+    async fn measure_volumes(
+        &self,
+        _: Request<wire::MeasureVolumesRequest>,
+    ) -> Result<Response<wire::MeasureVolumesResponse>, Status> {
+        not_here()
+    }
+
     async fn import_volume(
         &self,
         _: Request<Streaming<wire::StoreVolumeRequest>>,

@@ -282,7 +282,8 @@ impl Cluster {
         same("directories", names_in(&home.data_dir.join("containers")))?;
         let volumes = names_in(&home.data_dir.join("volumes"));
         let copies = |volume: Volume| {
-            let copy = volume.copy.map(|copy| (copy.node, copy.directory));
+            let copy =
+                volume.copy.into_iter().chain(volume.retired_replica).map(|copy| (copy.node, copy.directory));
             [(volume.node, volume.directory)].into_iter().chain(copy)
         };
         let known = self.volumes()?.into_iter().flat_map(copies).filter(|(on, _)| on == node);

@@ -152,6 +152,9 @@ pub struct Volume {
     pub directory: String,
     /// The second copy, if there is one.
     pub copy: Option<Copy>,
+    /// The last complete replica, while a new one is being created.
+    #[serde(rename = "retiredReplica")]
+    pub retired_replica: Option<Copy>,
 }
 
 /// The second copy of a volume.

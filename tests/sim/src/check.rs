@@ -3,6 +3,7 @@
 use crate::fabric::Start;
 use crate::kernel::{Container, PAGES, State as Run};
 use crate::node::{Node, Written, number_of};
+use crate::replicas::{ReplicaCheck, lineage};
 use crate::scheduler::Scheduler;
 use dray_model::ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId};
 use dray_model::{Checkpoint, Desired, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId};
@@ -140,6 +141,14 @@ pub enum Broken {
         /// What it has instead.
         what: String,
     },
+    /// A rule about the replicas of volumes.
+    #[error("this doesn't hold for {task}: {rule}")]
+    Replica {
+        /// The slot.
+        task: TaskId,
+        /// The rule.
+        rule: &'static str,
+    },
     /// Two replicas made different things of one entry.
     #[error("entry {index} changed one thing here and another there")]
     Diverged {
@@ -184,8 +193,10 @@ pub struct Checker {
     migrations: BTreeMap<MigrationId, Known>,
     /// Instances that came by a commit to a machine that has not booted since.
     moved: BTreeSet<InstanceId>,
-    /// What was in each volume, by slot and by when it was made.
-    written: BTreeMap<(TaskId, u64), Written>,
+    /// What was in each volume, by its lineage and by when it was made.
+    written: BTreeMap<(String, u64), Written>,
+    /// The rules about replicas of volumes.
+    pub replicas: ReplicaCheck,
     /// Which instance has done its work, by slot, by when that was made, and by revision.
     done: BTreeMap<(TaskId, u64, u64), Epoch>,
     /// How many there were.
@@ -283,6 +294,7 @@ impl Checker {
                 self.follow(newest, migration, nodes)?;
             }
             self.nothing_is_done_twice(newest)?;
+            self.replicas.check(newest, nodes)?;
             groups_are_whole(newest)?;
             nowhere_are_too_many_moves(newest, &self.planning)?;
             nothing_suspended_runs(newest, nodes, now_ms)?;
@@ -323,7 +335,7 @@ impl Checker {
             let Some(written) = node.volumes.get(&volume.dir) else {
                 return lost("doesn't have it".into());
             };
-            let identity = (volume.id.task.clone(), volume.created_ms);
+            let identity = (lineage(&volume.dir).to_owned(), volume.created_ms);
             let seen = self.written.insert(identity, *written).unwrap_or_default();
             if *written < seen {
                 return lost(format!("has {written:?} of {seen:?}"));

@@ -23,6 +23,7 @@ pub mod faults;
 pub mod kernel;
 pub mod node;
 pub mod points;
+pub mod replicas;
 pub mod scheduler;
 pub mod user;
 pub mod world;

@@ -42,7 +42,7 @@ use std::time::Duration;
 use work::Job;
 
 pub use copy::Round;
-pub use disk::Written;
+pub use disk::{SnapshotPart, Written};
 pub use keep::Saved;
 pub use receive::Frozen;
 
@@ -148,12 +148,12 @@ pub enum Peer {
         /// What is in it.
         saved: Saved,
     },
-    /// What is in a volume of which the other one keeps a second copy.
+    /// A snapshot of a consistency group whose replica the other one keeps.
     Copy {
-        /// The copy.
-        dir: VolumeDir,
-        /// What is in it.
-        written: Written,
+        /// When it was taken.
+        at_ms: u64,
+        /// Each volume's part.
+        parts: Vec<SnapshotPart>,
     },
     /// Whether a round arrived and was taken in.
     Received {
@@ -416,7 +416,7 @@ impl Node {
             Peer::Have { migration, pages } => self.fill(migration, pages, fabric),
             Peer::AskFile { name } => self.give_file(from, name, fabric),
             Peer::File { name, saved } => self.take_file(name, saved, fabric),
-            Peer::Copy { dir, written } => self.take_copy(from, &dir, written, fabric),
+            Peer::Copy { at_ms, parts } => self.take_copy(from, at_ms, parts, fabric),
             Peer::Received { stream, round, taken } => self.was_sent(stream, round, taken, fabric),
         }
     }

@@ -18,6 +18,9 @@ use std::time::Duration;
 /// How long the user waits for an answer before asking another scheduler.
 const PATIENCE_MS: u64 = 1_500;
 
+/// The `maxLag` of replicated volumes. Short, so that some failovers have to wait.
+pub const MAX_LAG: Duration = Duration::from_secs(20);
+
 /// Something that is asked for.
 #[derive(Debug, Clone)]
 pub struct Request {
@@ -173,7 +176,10 @@ impl User {
             4 if fabric.dice.chance(300) => {
                 Op::DeleteWorkload { name: workload("web"), etag: None, volumes: false }
             }
-            6 => apply("db", 1, 0, if fabric.dice.chance(500) { "restart" } else { "wait" }),
+            6 | 7 => {
+                let replicas = u32::from(fabric.dice.chance(750));
+                apply("db", replicas, 0, if fabric.dice.chance(700) { "restart" } else { "wait" })
+            }
             5 => {
                 let id = fabric.dice.pick(&self.migrations).unwrap_or(MigrationId(1));
                 Op::AbortMigration { id, failure: "cancelled by the user".into() }
@@ -334,9 +340,11 @@ fn workload(name: &str) -> WorkloadName {
 fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
     let mut spec = Box::new(spec(replicas, version, loss));
     if name == "db" {
-        // Its loss policy decides at random, so half of the time there is a second copy.
+        // Its loss policy decides at random, so there often is a second copy.
         let copies = if loss == "restart" { 2 } else { 1 };
-        let volume = serde_json::json!([{"name": "data", "mountPath": "/data", "copies": copies}]);
+        let max_lag = (copies > 1).then(|| format!("{}s", MAX_LAG.as_secs()));
+        let volume = |name| serde_json::json!({"name": name, "mountPath": format!("/{name}"), "copies": copies, "copyEvery": "5s", "maxLag": max_lag});
+        let volume = serde_json::json!([volume("data"), volume("wal")]);
         spec.template.containers[0].volumes = serde_json::from_value(volume).expect("valid volumes");
     }
     Op::ApplyWorkload { name: workload(name), labels: Labels::new(), spec, etag: None }

@@ -64,6 +64,10 @@ pub struct Figures {
     pub fetched: u64,
     /// How often a task went on from a checkpoint.
     pub restored: u64,
+    /// How often a task failed over to the replica of its volumes.
+    pub failovers: u64,
+    /// How often idle volumes were moved to another node.
+    pub volume_moves: u64,
     /// How often a task was frozen at a bad moment, and set running again.
     pub refrozen: u64,
     /// What operators' accidents have led to.
@@ -87,6 +91,8 @@ impl Figures {
             copied: self.copied + other.copied,
             fetched: self.fetched + other.fetched,
             restored: self.restored + other.restored,
+            failovers: self.failovers + other.failovers,
+            volume_moves: self.volume_moves + other.volume_moves,
             refrozen: self.refrozen + other.refrozen,
             accidents: self.accidents.plus(other.accidents),
             strikes: self.strikes.plus(&other.strikes),
@@ -155,6 +161,8 @@ impl World {
             copied: self.check.copied,
             fetched: self.check.fetched,
             restored: self.check.restored,
+            failovers: self.check.replicas.failovers,
+            volume_moves: self.check.replicas.promotions,
             refrozen: self.fabric.refrozen,
             accidents: self.fabric.accidents,
             strikes: self.fabric.traps.struck,

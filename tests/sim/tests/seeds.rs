@@ -43,6 +43,7 @@ fn eventful(total: &Figures) {
     assert!(total.restored > 40, "{total:?}");
     let accidents = total.accidents;
     assert!(accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10, "{total:?}");
+    assert!(total.failovers > 0 && total.volume_moves > 0, "{total:?}");
 }
 
 /// A step of a move that never failed, or at which no agent was killed.

@@ -4,15 +4,13 @@
 //! the key never leaves this machine.
 
 use super::file::{receive, say_imported, send};
+use super::list;
+use super::snapshots::{BackupGroup, Retention, Snapshot, choose};
 use crate::client::Client;
 use crate::error::Usage;
-use crate::object::{self, Kind, Object};
 use crate::output::Out;
-use crate::output::text::bytes;
+use crate::output::text::{bytes, now_ms};
 use anyhow::{Context, bail, ensure};
-use dray_proto::v1::Volume;
-use serde::Deserialize;
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
@@ -22,10 +20,11 @@ pub(super) const BACKUP_EXAMPLES: &str = "\
 Examples:
   export RESTIC_PASSWORD_FILE=~/backup.key
   clusterctl volume backup db-0/data --repo /mnt/backup --init         the first time
-  clusterctl volume backup --all --repo s3:https://s3.example.com/dray --every 6h --keep 28
+  clusterctl volume backup --all --repo s3:https://s3.example.com/dray --every 6h --keep-within 7d
 
-The tasks run on. Each backup has the file system as it was at one moment, as a power cut would have left it, and takes
-only what has changed in the repository. clusterctl calls `restic`, which has to be installed here. It finds the
+The tasks run on. Each backup has all volumes of a task as they were at one moment, as a power cut would have left them,
+and takes only what has changed in the repository. With --every, the command outlasts outages, and a restart makes no
+backup before one is due. clusterctl calls `restic`, which has to be installed here. It finds the
 repository's password in RESTIC_PASSWORD or RESTIC_PASSWORD_FILE, and the keys for S3 in AWS_ACCESS_KEY_ID and
 AWS_SECRET_ACCESS_KEY. `restic snapshots` lists the backups, and `restic check` reads them. Keep the password elsewhere,
 too: without it nobody can read them.";
@@ -34,14 +33,16 @@ pub(super) const RESTORE_EXAMPLES: &str = "\
 Examples:
   clusterctl volume restore db-0/data --repo /mnt/backup
   clusterctl volume restore db-0/data --repo /mnt/backup --snapshot 4f2c9a1b     as `restic snapshots` names it
-  clusterctl volume restore db-0/data --repo /mnt/backup --as test-0/data        for another workload
+  clusterctl volume restore db-0/data --repo /mnt/backup --as test-0             for another workload
 
-Nothing is overwritten: if there is a volume of that name, the new one is called db-0/data.1, and
-`clusterctl volume attach db-0/data.1 db-0/data` gives it to the task.";
+All volumes in the backup are restored together. Nothing is overwritten: if a name is taken, the new volumes get the next
+free number, and the command prints how to give them to the task.";
 
 /// By which the backups of clusters are found among others.
 const HOST: &str = "dray";
-const MADE: &str = "made=";
+
+/// How soon a scheduled backup that has failed is tried again, and how soon `--all` notices a new volume.
+const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// What restic asks if there is nothing where a repository should be.
 const MISSING: &str = "Is there a repository";
@@ -49,7 +50,7 @@ const MISSING: &str = "Is there a repository";
 /// The arguments of `volume backup`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Backup {
-    /// The volumes, as `get volumes` names them
+    /// Volumes, as `get volumes` names them, or tasks. A task's volumes are always saved together
     #[arg(value_name = "VOLUME", required_unless_present = "all")]
     names: Vec<String>,
     /// All volumes that belong to tasks
@@ -61,18 +62,21 @@ pub(crate) struct Backup {
     /// Make the repository if there is none
     #[arg(long)]
     init: bool,
-    /// Go on, and do it again after this time
+    /// Keep running, and make a backup whenever the last one is this old
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     every: Option<Duration>,
     /// Delete older backups of the same volume, but keep so many
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// Delete older backups of the same volume, but keep all that are younger than this
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    keep_within: Option<Duration>,
 }
 
 /// The arguments of `volume restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// The volume that was saved
+    /// The volume or the task that was saved
     #[arg(value_name = "VOLUME")]
     name: String,
     /// The repository
@@ -81,56 +85,71 @@ pub(crate) struct Restore {
     /// Which backup; the latest if it is left out
     #[arg(long, value_name = "ID")]
     snapshot: Option<String>,
-    /// The new volume's name, if it is to be another one
-    #[arg(long = "as", value_name = "TASK/NAME")]
+    /// Another task for the volumes, or another name for the only one
+    #[arg(long = "as", value_name = "TASK[/NAME]")]
     name_there: Option<String>,
 }
 
-/// Runs `volume backup`. If one volume can't be saved, the others are saved all the same.
+/// Runs `volume backup`. With `--every`, only a mistake that shows at the start ends it.
 pub(super) async fn backup(args: &Backup, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    // First, so that wrong names make no repository.
-    let mut wanted = volumes(args, client).await?;
-    ensure_repository(args, out).await?;
+    let Some(every) = args.every else { return Ok(save_due(args, true, client, out).await?.0) };
+    let mut is_first = true;
     loop {
-        let mut code = ExitCode::SUCCESS;
-        for volume in wanted {
-            let name = &volume.name;
-            match save(&volume, args, client, out).await {
-                Ok(size) => out.line(format_args!("volume/{name} saved: {} read", bytes(size)))?,
-                Err(error) => code = out.failure(&error.context(format!("volume/{name} was not saved"))),
+        let next = match save_due(args, is_first, client, out).await {
+            Ok((_, next)) => next,
+            Err(error) if is_first && error.is::<Usage>() => return Err(error),
+            Err(error) => {
+                out.failure(&error.context("no backup was made; trying again"));
+                every
             }
+        };
+        is_first = false;
+        tokio::time::sleep(next.min(RETRY_INTERVAL)).await;
+    }
+}
+
+/// Saves the groups that are due. If one can't be saved, the others are saved all the same. Returns the time until the next is due.
+async fn save_due(
+    args: &Backup,
+    is_first: bool,
+    client: &Client,
+    out: &mut Out,
+) -> anyhow::Result<(ExitCode, Duration)> {
+    let (groups, unknown) = BackupGroup::select(&list(client).await?, &args.names);
+    let mut code = ExitCode::SUCCESS;
+    for problem in unknown {
+        // Before the repository, so that wrong names make none.
+        ensure!(!is_first, problem);
+        code = out.failure(&problem.into());
+    }
+    ensure_repository(args, out).await?;
+    let (snapshots, every) = (list_snapshots(&args.repo).await?, args.every.unwrap_or_default());
+    let mut next = every;
+    for group in &groups {
+        let due_in = group.due_in(&snapshots, every, now_ms());
+        if !due_in.is_zero() {
+            next = next.min(due_in);
+            continue;
         }
-        let Some(every) = args.every else { return Ok(code) };
-        tokio::time::sleep(every).await;
-        wanted = volumes(args, client).await?;
+        let names: Vec<String> =
+            group.volumes.iter().map(|volume| format!("volume/{}", volume.name)).collect();
+        let names = names.join(", ");
+        match save(group, args, client, out).await {
+            Ok(size) => {
+                out.line(format_args!("{names} saved: {} read", bytes(size)))?;
+                if let Err(error) = forget_expired(group, args).await {
+                    out.warning(format_args!("older backups of {names} weren't deleted: {error:#}"));
+                }
+            }
+            Err(error) => code = out.failure(&error.context(format!("{names} was not saved"))),
+        }
     }
+    Ok((code, next))
 }
 
-/// The volumes that are to be saved. Those that were left behind have numbers, and are saved only if they are named.
-async fn volumes(args: &Backup, client: &Client) -> anyhow::Result<Vec<Volume>> {
-    let all = known(client).await?;
-    if args.all {
-        return Ok(all.into_iter().filter(|volume| !volume.name.contains('.')).collect());
-    }
-    let find = |name: &String| {
-        let found = all.iter().find(|volume| volume.name == *name).cloned();
-        found.ok_or_else(|| {
-            Usage(format!("there is no volume {name}; `clusterctl get volumes` lists them")).into()
-        })
-    };
-    args.names.iter().map(find).collect()
-}
-
-async fn known(client: &Client) -> anyhow::Result<Vec<Volume>> {
-    let all = object::list(client, Kind::Volume, "").await?.into_iter();
-    Ok(all
-        .filter_map(|object| if let Object::Volume(volume) = object { Some(volume) } else { None })
-        .collect())
-}
-
-async fn save(volume: &Volume, args: &Backup, client: &Client, out: &mut Out) -> anyhow::Result<u64> {
-    let name = &volume.name;
-    let (file, tags) = (file(name), format!("{},{}", tag(name), made(volume)));
+async fn save(group: &BackupGroup, args: &Backup, client: &Client, out: &mut Out) -> anyhow::Result<u64> {
+    let name = &group.name;
+    let (file, tags) = (format!("{}.volumes", name.replace('/', ".")), group.tags().join(","));
     let store = ["backup", "--quiet", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
     let mut child = start(restic(&args.repo).args(store).stdin(Stdio::piped()))?;
     let mut stdin = child.stdin.take().context("restic has no standard input")?;
@@ -147,13 +166,18 @@ async fn save(volume: &Volume, args: &Backup, client: &Client, out: &mut Out) ->
     }
     drop(stdin);
     ended_well(&mut child).await?;
-    if let Some(keep) = args.keep.map(|keep| keep.to_string()) {
-        let forget = ["forget", "--quiet", "--host", HOST, "--tag", &tags, "--keep-last", &keep, "--prune"];
-        if let Err(error) = ended_well(&mut start(restic(&args.repo).args(forget))?).await {
-            out.warning(format_args!("volume/{name} is saved, but older backups weren't deleted: {error:#}"));
-        }
-    }
     received
+}
+
+async fn forget_expired(group: &BackupGroup, args: &Backup) -> anyhow::Result<()> {
+    let snapshots = list_snapshots(&args.repo).await?;
+    let expired =
+        group.expired(&snapshots, Retention { last: args.keep, within: args.keep_within }, now_ms());
+    if expired.is_empty() {
+        return Ok(());
+    }
+    let ids = expired.iter().map(|snapshot| &snapshot.id);
+    ended_well(&mut start(restic(&args.repo).args(["forget", "--quiet", "--prune"]).args(ids))?).await
 }
 
 /// Runs `volume restore`.
@@ -161,71 +185,31 @@ pub(super) async fn restore(args: &Restore, client: &Client, out: &mut Out) -> a
     if let Some(why) = why_closed(&args.repo).await? {
         bail!("open the repository {}: {why}", without_password(&args.repo));
     }
-    let snapshot = choose(args, client).await?;
-    let file = format!("/{}", file(&args.name));
+    let snapshots = list_snapshots(&args.repo).await?;
+    let snapshot = choose(&args.name, args.snapshot.as_deref(), &snapshots)?;
+    out.line(format_args!("restoring backup {}", snapshot.describe()))?;
+    let file = snapshot.paths.first().context("the backup has no file")?;
     let mut child =
-        start(restic(&args.repo).args(["dump", "--quiet", &snapshot, &file]).stdout(Stdio::piped()))?;
+        start(restic(&args.repo).args(["dump", "--quiet", &snapshot.id, file]).stdout(Stdio::piped()))?;
     let stdout = child.stdout.take().context("restic has no standard output")?;
-    let name = args.name_there.as_deref().unwrap_or(&args.name);
+    let task = args.name.split_once('/').filter(|_| snapshot.volumes().len() > 1).map(|(task, _)| task);
+    let name = args.name_there.as_deref().or(task).unwrap_or(&args.name);
     let sent = send(client, name, stdout).await;
     let status = child.wait().await.context("wait for restic")?;
     // If restic has failed, it has printed why, and the node has got too little.
-    let volume = sent.with_context(|| format!("restore {name} from {snapshot} ({status} of restic)"))?;
-    say_imported(name, &volume, out)
+    let volumes =
+        sent.with_context(|| format!("restore {name} from {} ({status} of restic)", snapshot.short_id))?;
+    say_imported(name, &volumes, out)
 }
 
-/// A backup, as `restic snapshots --json` lists it.
-#[derive(Debug, Clone, Deserialize)]
-struct Snapshot {
-    short_id: String,
-    time: String,
-    #[serde(default)]
-    tags: Vec<String>,
-}
-
-/// The backup that the user means. Several clusters, or several volumes one after the other, may have used the same name.
-async fn choose(args: &Restore, client: &Client) -> anyhow::Result<String> {
-    if let Some(snapshot) = &args.snapshot {
-        return Ok(snapshot.clone());
-    }
-    let mut list = restic(&args.repo);
-    let list =
-        list.args(["snapshots", "--json", "--host", HOST, "--tag", &tag(&args.name)]).stdout(Stdio::piped());
-    let listed = start(list)?.wait_with_output().await.context("wait for restic")?;
+/// All backups of volumes in a repository.
+async fn list_snapshots(repo: &str) -> anyhow::Result<Vec<Snapshot>> {
+    let child = start(restic(repo).args(["snapshots", "--json", "--host", HOST]).stdout(Stdio::piped()))?;
+    let listed = child.wait_with_output().await.context("wait for restic")?;
     ensure!(listed.status.success(), "list the backups: restic failed: {}", listed.status);
-    let snapshots: Vec<Snapshot> = serde_json::from_slice(&listed.stdout).context("read restic's list")?;
-    let present = known(client).await?.into_iter().find(|volume| volume.name == args.name);
-    Ok(latest(&args.name, &snapshots, present.as_ref())?.short_id.clone())
-}
-
-/// The latest backup of the volume that is there, or of the only one that there are any of.
-fn latest<'a>(
-    name: &str,
-    snapshots: &'a [Snapshot],
-    present: Option<&Volume>,
-) -> Result<&'a Snapshot, Usage> {
-    let of = |volume: &str| snapshots.iter().rfind(|snapshot| snapshot.tags.iter().any(|tag| tag == volume));
-    if let Some(snapshot) = present.and_then(|volume| of(&made(volume))) {
-        return Ok(snapshot);
-    }
-    let volumes: BTreeSet<&String> =
-        snapshots.iter().flat_map(|snapshot| &snapshot.tags).filter(|tag| tag.starts_with(MADE)).collect();
-    match (snapshots.last(), volumes.len()) {
-        (None, _) => Err(Usage(format!("there is no backup of {name} in this repository"))),
-        (Some(last), 0 | 1) => Ok(last),
-        (Some(_), _) => {
-            let list: Vec<String> = volumes
-                .iter()
-                .filter_map(|volume| of(volume))
-                .map(|s| format!("  {}  {}", s.short_id, s.time))
-                .collect();
-            Err(Usage(format!(
-                "there are backups of several volumes that were called {name}; choose one with --snapshot. The latest of \
-                 each:\n{}",
-                list.join("\n")
-            )))
-        }
-    }
+    let snapshots: Option<Vec<Snapshot>> =
+        serde_json::from_slice(&listed.stdout).context("read restic's list")?;
+    Ok(snapshots.unwrap_or_default())
 }
 
 /// Opens the repository, or makes it if the user wants that: an empty directory may be a disk that isn't mounted. Locks that a dead
@@ -288,19 +272,6 @@ async fn ended_well(child: &mut Child) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn file(name: &str) -> String {
-    format!("{}.volume", name.replace('/', "."))
-}
-
-fn tag(name: &str) -> String {
-    format!("volume={name}")
-}
-
-/// Tells a volume from others of the same name, also in other clusters.
-fn made(volume: &Volume) -> String {
-    format!("{MADE}{}", volume.created_ms)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -315,25 +286,5 @@ mod tests {
         ] {
             assert_eq!(without_password(repo), shown);
         }
-    }
-
-    #[test]
-    fn the_backup_of_another_volume_is_not_taken_by_itself() {
-        let snapshot = |id: &str, made: u64| Snapshot {
-            short_id: id.into(),
-            time: "today".into(),
-            tags: vec!["volume=db-0/data".into(), format!("made={made}")],
-        };
-        let (one, other) =
-            (vec![snapshot("a", 1), snapshot("b", 1)], vec![snapshot("a", 1), snapshot("c", 2)]);
-        let present = |created_ms| Volume { created_ms, ..Default::default() };
-        let chosen = |snapshots: &[Snapshot], volume: Option<Volume>| {
-            latest("db-0/data", snapshots, volume.as_ref()).map(|s| s.short_id.clone()).map_err(|e| e.0)
-        };
-        assert_eq!(chosen(&one, None), Ok("b".into()));
-        assert_eq!(chosen(&one, Some(present(7))), Ok("b".into()));
-        assert_eq!(chosen(&other, Some(present(1))), Ok("a".into()));
-        assert!(chosen(&other, None).unwrap_err().contains("several volumes"));
-        assert!(chosen(&[], None).unwrap_err().contains("no backup"));
     }
 }

@@ -64,23 +64,26 @@ pub(super) async fn import(
     file: Option<&Path>,
     out: &mut Out,
 ) -> anyhow::Result<()> {
-    let volume = match file {
+    let volumes = match file {
         Some(path) => {
             let file = File::open(path).await.with_context(|| format!("read {}", path.display()))?;
             send(client, name, file).await?
         }
         None => send(client, name, opened(&std::io::stdin())?).await?,
     };
-    say_imported(name, &volume, out)
+    say_imported(name, &volumes, out)
 }
 
-/// Says what a new volume is called, and how its task gets it.
-pub(super) fn say_imported(name: &str, volume: &Volume, out: &mut Out) -> anyhow::Result<()> {
-    out.line(format_args!("volume/{} created on {}", volume.name, volume.node))?;
-    if volume.name != name {
+/// Says what new volumes are called, and how their task gets them.
+pub(super) fn say_imported(asked: &str, volumes: &[Volume], out: &mut Out) -> anyhow::Result<()> {
+    for volume in volumes {
+        out.line(format_args!("volume/{} created on {}", volume.name, volume.node))?;
+    }
+    let renamed = volumes.first().map(|volume| volume.name.as_str()).filter(|name| *name != asked);
+    if let Some((name, (wanted, _))) = renamed.and_then(|name| Some((name, name.split_once('.')?))) {
+        let others = if volumes.len() > 1 { ", which attaches all of them" } else { "" };
         out.note(format_args!(
-            "there was something in the way of {name}; scale its workload to 0, and then `clusterctl volume attach {} {name}`",
-            volume.name
+            "there was something in the way of {wanted}; scale its workload to 0, and then `clusterctl volume attach {name} {wanted}`{others}"
         ));
     }
     Ok(())
@@ -115,7 +118,7 @@ pub(super) async fn receive(
 type Once<R> = Arc<Mutex<Option<R>>>;
 
 /// Makes a volume of what `from` has.
-pub(super) async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Volume>
+pub(super) async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
 where
     R: AsyncRead + Unpin + Send + 'static,
 {
@@ -124,7 +127,7 @@ where
         VolumesClient::new(channel).import(messages(name.to_owned(), Arc::clone(&from))).await
     };
     let sent = client.call_with(Patience::Short, None, send).await;
-    sent.with_context(|| format!("import {name}"))
+    Ok(sent.with_context(|| format!("import {name}"))?.volumes)
 }
 
 /// The name, and then the content. A reader that fails ends the stream in the middle, which the node notices.

@@ -534,6 +534,14 @@ items:
     node: node-3
     at: "2023-11-14T22:22:38.000Z"
     directory: db-0.data.1700000000000@c-90
+  replicationError: "failed to replicate to node-3: No space left on device"
+  reservedBytes: 10737418240
+  usage:
+    sizeBytes: 4294967296
+    usedBytes: 1073741824
+    freeBytes: 3221225472
+    usedInodes: 1000
+    freeInodes: 0
 - apiVersion: dray/v1
   kind: Volume
   name: db-0/data.1
@@ -541,6 +549,7 @@ items:
   sizeBytes: 10737418240
   createdAt: "2023-11-14T22:13:20.000Z"
   directory: db-0.data.1690000000000@1
+  reservedBytes: 10737418240
 - apiVersion: dray/v1
   kind: Event
   index: 42

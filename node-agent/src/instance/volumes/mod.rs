@@ -82,6 +82,15 @@ impl Home {
         Ok(volume::mount_as(self.provisioning, &self.image(), &self.files())?)
     }
 
+    /// Completes or undoes an interrupted commit, in case the volume has been a replica until now.
+    pub(crate) fn finish_replication(&self) -> Result<()> {
+        if self.image().exists() && !self.is_mounted() {
+            // No snapshot is received, so none may have any size.
+            drop(volume::SecondCopy::open(&self.dir, 0)?);
+        }
+        Ok(())
+    }
+
     /// Makes room for contents that arrive. What an earlier attempt has left is removed.
     pub(crate) fn clear(&self) -> Result<()> {
         self.remove()?;
@@ -210,10 +219,7 @@ pub(crate) fn open_volumes(
 
 /// Mounts a volume. A new one is made; but one that must be here and isn't is lost, and nothing is made in its place.
 fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
-    if home.image().exists() && !home.is_mounted() {
-        // It may have been a second copy until now, and a state that has arrived may still have to be written into it.
-        drop(volume::SecondCopy::open(&home.dir, volume.size_bytes)?);
-    }
+    home.finish_replication()?;
     ensure!(
         home.image().exists() || !volume.used,
         "its contents aren't on this node's disk any more ({} is missing). Bring the file back, or give the contents up: \

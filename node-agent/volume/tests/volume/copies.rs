@@ -1,6 +1,7 @@
 //! A volume is in use, and a second copy of it follows. Whatever fails, the copy is one whole state.
 
 use std::fs::{self, OpenOptions};
+use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use container_volume::{self as volume, ApplyError, CopyError, SecondCopy, Source, Taken};
 
-use crate::place::{Place, faults, wait_until};
+use crate::place::{Place, faults, wait_until, wait_until_detached};
 use crate::writer::Writer;
 
 const MIB: u64 = 1 << 20;
@@ -80,7 +81,16 @@ fn number(bytes: &[u8]) -> u64 {
 }
 
 fn take(copy: &mut SecondCopy, rounds: &[Vec<u8>]) -> Vec<Taken> {
-    rounds.iter().map(|round| copy.take(&round[..]).unwrap()).collect()
+    rounds.iter().map(|round| take_alone(copy, &round[..]).unwrap()).collect()
+}
+
+/// Takes a round for a group of one volume.
+pub(crate) fn take_alone(copy: &mut SecondCopy, round: impl Read) -> Result<Taken, CopyError> {
+    let taken = copy.take(round)?;
+    if taken.is_new_state {
+        SecondCopy::commit(std::slice::from_mut(copy))?;
+    }
+    Ok(taken)
 }
 
 #[test]
@@ -172,7 +182,7 @@ fn a_full_disk_leaves_the_copy_what_it_was() {
         source.skip(&copy.begin().unwrap()).unwrap();
         let mut round = Vec::new();
         source.send_rest(&mut round, &volume::freeze(&dir).unwrap()).unwrap();
-        copy.take(&round[..])
+        take_alone(copy, &round[..])
     };
     fs::write(dir.join("one"), vec![1; 15 << 20]).unwrap();
     state(&mut copy).unwrap();
@@ -203,7 +213,7 @@ fn a_new_source_sends_only_what_differs() {
         let mut round = Vec::new();
         let frozen = volume::freeze(&dir).unwrap();
         source.send_rest(&mut round, &frozen).unwrap();
-        let taken = copy.take(&round[..]).unwrap();
+        let taken = take_alone(copy, &round[..]).unwrap();
         assert!(fs::read(&image).unwrap() == fs::read(copy.image().unwrap()).unwrap());
         taken.summary.data_bytes
     };
@@ -223,4 +233,37 @@ fn a_new_source_sends_only_what_differs() {
     let sent = state(&mut copy);
     assert!((8192..10 * MIB).contains(&sent), "{sent} bytes");
     assert!(disk_bytes(&copy.image().unwrap()) < 40 * MIB);
+}
+
+#[test]
+fn a_group_is_committed_entirely_or_not_at_all() {
+    let place = Place::new();
+    let (image, dir) = place.volume(16 * MIB);
+    let mut group = ["a", "b"].map(|name| SecondCopy::open(&place.dir(name), 16 * MIB).unwrap());
+    let send = |copy: &mut SecondCopy| {
+        let mut round = Vec::new();
+        volume::send_at_rest(&image, &copy.begin().unwrap(), &mut round).unwrap();
+        assert!(copy.take(&round[..]).unwrap().is_new_state);
+    };
+    let contents =
+        |group: &[SecondCopy; 2]| group.each_ref().map(|copy| fs::read(copy.image().unwrap()).unwrap());
+    let write = |text: &str| {
+        volume::mount(&image, &dir).unwrap();
+        fs::write(dir.join("file"), text).unwrap();
+        volume::unmount(&dir).unwrap();
+        wait_until_detached(&image);
+        fs::read(&image).unwrap()
+    };
+    let first = write("first");
+    group.iter_mut().for_each(send);
+    SecondCopy::commit(&mut group).unwrap();
+    assert!(contents(&group) == [first.clone(), first.clone()]);
+
+    let second = write("second");
+    send(&mut group[0]);
+    assert!(matches!(SecondCopy::commit(&mut group), Err(CopyError::Round(ApplyError::Incomplete { .. }))));
+    assert!(contents(&group) == [first.clone(), first]);
+    group.iter_mut().for_each(send);
+    SecondCopy::commit(&mut group).unwrap();
+    assert!(contents(&group) == [second.clone(), second]);
 }

@@ -161,3 +161,47 @@ fn a_thick_image_takes_all_of_its_room_or_none() {
     };
     assert_eq!([u64::MAX, 0, u64::MAX].map(allocate), [(false, false), (true, true), (true, true)]);
 }
+
+/// A backup and a replica may take their snapshots at the same time.
+#[test]
+fn a_volume_stays_frozen_until_its_last_holder_lets_go() {
+    let place = Place::new();
+    let (_, dir) = place.volume(32 * MIB);
+    let is_frozen = || {
+        // Freezing fails if the volume is frozen already.
+        let fsfreeze =
+            |flag| std::process::Command::new("fsfreeze").arg(flag).arg(&dir).output().unwrap().status;
+        !(fsfreeze("-f").success() && fsfreeze("-u").success())
+    };
+    let (one, other) = (volume::freeze(&dir).unwrap(), volume::freeze(&dir).unwrap());
+    drop(one);
+    assert!(is_frozen() && other.has_held());
+    volume::thaw(&dir).unwrap();
+    assert!(!is_frozen() && !other.has_held());
+    let later = volume::freeze(&dir).unwrap();
+    drop(other);
+    assert!(is_frozen() && later.has_held());
+    drop(later);
+    assert!(!is_frozen());
+}
+
+#[test]
+fn a_volume_without_free_inodes_grows() {
+    let place = Place::new();
+    let (image, dir) = place.volume(16 * MIB);
+    let files = (0..).take_while(|number| fs::write(dir.join(format!("{number}")), "").is_ok()).count();
+    let full = volume::usage(&image, &dir).unwrap();
+    assert!(full.free_inodes == 0 && full.used_inodes >= files as u64, "{full:?}");
+    volume::unmount(&dir).unwrap();
+    wait_until_detached(&image);
+    let at_rest = volume::usage_at_rest(&image).unwrap();
+    assert_eq!(
+        (at_rest.used_inodes, at_rest.free_inodes, at_rest.used_bytes),
+        (full.used_inodes, 0, full.used_bytes)
+    );
+
+    volume::grow_unmounted(&image, 256 * MIB).unwrap();
+    volume::mount(&image, &dir).unwrap();
+    fs::write(dir.join("one more"), "").unwrap();
+    assert!(volume::usage(&image, &dir).unwrap().size_bytes > 200 * MIB);
+}

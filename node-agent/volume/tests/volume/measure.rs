@@ -146,12 +146,12 @@ fn measure_second_copy() {
             let mut round = Vec::new();
             source.pending().unwrap();
             let sent = timed("round", || source.send_while(&mut round, &|| true).unwrap());
-            timed("  taken", || copy.take(&round[..]).unwrap());
+            timed("  taken", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
             round.clear();
             let frozen = timed("freeze", || volume::freeze(&dir).unwrap());
             let rest = timed("last blocks", || source.send_rest(&mut round, &frozen).unwrap());
             drop(frozen);
-            timed("  taken", || copy.take(&round[..]).unwrap());
+            timed("  taken", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
             println!("{} KiB, and {} KiB while frozen", sent.data_bytes >> 10, rest.data_bytes >> 10);
             thread::sleep(Duration::from_secs(2));
         }

@@ -123,5 +123,5 @@ fn taker() {
     let mut copy = SecondCopy::open(&directory().join("copy"), 1 << 30).unwrap();
     copy.begin().unwrap();
     let mut rounds = File::open(directory().join("rounds")).unwrap();
-    while copy.take(&mut rounds).is_ok() {}
+    while crate::copies::take_alone(&mut copy, &mut rounds).is_ok() {}
 }

@@ -66,14 +66,14 @@ fn check_pair(found: &mut Findings, path: &str, container: &Container, earlier: 
         let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
         found.check(is_free, format!("{path}.ports[{i}].publish"), problem);
     }
-    let settings = |volume: &VolumeMount| (volume.size, volume.copies, volume.copy_every);
+    let settings = |v: &VolumeMount| (v.size, v.reserve, v.copies, v.copy_every, v.max_lag);
     for (i, volume) in container.volumes.iter().enumerate() {
         let agrees = earlier
             .volumes
             .iter()
             .all(|theirs| theirs.name != volume.name || settings(theirs) == settings(volume));
         let problem = format!(
-            "container {other} mounts the same volume: write the same size, copies and copyEvery in both"
+            "container {other} mounts the same volume: write the same size, reserve, copies, copyEvery and maxLag in both"
         );
         found.check(agrees, format!("{path}.volumes[{i}]"), problem);
     }

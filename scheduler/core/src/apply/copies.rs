@@ -1,99 +1,151 @@
-//! Second copies of volumes: which node keeps them, of when they are, and how a task goes on from them when its node is lost.
+//! Replicas of consistency groups: which node keeps them, of when they are, and why they are behind.
+//!
+//! A complete replica is dropped only when a newer complete one exists, or when no replica is wanted any more and the primary's
+//! node is ready.
 
 use super::overtaken;
-use super::volumes::{begin_anew, leave_behind, note};
+use super::volumes::{existing_group, note};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
+use crate::replication::VolumeGroup;
 use crate::state::State;
-use dray_model::assignment::CopyReport;
+use dray_model::assignment::{CopyReport, ReplicationOutcome};
 use dray_model::event::Level as Severity;
-use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Liveness, Volume, VolumeCopy, VolumeId};
-use std::time::Duration;
+use dray_model::ids::NodeName;
+use dray_model::{Volume, VolumeCopy, VolumeId};
 
-/// A node is to keep a second copy.
+/// A node is to receive the snapshots of a group from now on.
 pub(super) fn begin(state: &mut State, id: &VolumeId, node: &NodeName) -> Result<Reply, Refusal> {
-    let volume = existing(state, id)?;
-    let has_room = |node| state.free(node).disk_bytes >= volume.size_bytes;
-    let is_ready = state.node(node).is_some_and(|node| node.liveness == Liveness::Ready && has_room(node));
-    if volume.copy.is_some() || volume.node == *node || !is_ready {
+    let group = existing_group(state, id)?;
+    let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
+    if group.replica_node() == Some(node) || group.first().node == *node || !can_hold {
         return Err(overtaken(format!("volume {id} can be copied to {node}")));
     }
-    let dir = volume.dir.copied(state.applied());
-    let copy = Some(VolumeCopy { node: node.clone(), dir, at_ms: None });
-    state.put_volume(Volume { copy, ..volume });
-    note(state, Severity::Info, id, "Copying", format!("a second copy is made on {node}"));
+    for volume in group.to_vec() {
+        retarget(state, volume, node);
+    }
     Ok(Reply::Done)
 }
 
-/// Nobody needs a second copy any more, or its node is gone.
-pub(super) fn end(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
-    let volume = existing(state, id)?;
-    if volume.copy.is_none() {
-        return Err(overtaken(format!("volume {id} has a second copy")));
-    }
-    drop_copy(state, volume);
-    Ok(Reply::Done)
-}
-
-/// Gives a volume's second copy up, if it has one.
-pub(super) fn drop_copy(state: &mut State, volume: Volume) -> Volume {
-    if let Some(copy) = &volume.copy {
-        state.discard_volume(&copy.node, copy.dir.clone());
-        state.put_volume(Volume { copy: None, ..volume.clone() });
-    }
-    Volume { copy: None, ..volume }
-}
-
-/// Nodes have newer states of copies.
-pub(super) fn news(state: &mut State, node: &NodeName, reports: &[CopyReport]) {
-    for report in reports {
-        let of =
-            |volume: &&Volume| volume.copy.as_ref().is_some_and(|c| c.dir == report.dir && c.node == *node);
-        let Some(volume) = state.volumes().records().values().find(of).cloned() else { continue };
-        let copy = volume.copy.clone().map(|copy| VolumeCopy { at_ms: Some(report.at_ms), ..copy });
-        if volume.copy.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
-            note(state, Severity::Info, &volume.id, "Copied", format!("{node} has a second copy"));
+fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
+    let (there, elsewhere): (Vec<_>, Vec<_>) = volume.replicas().cloned().partition(|one| one.node == *node);
+    let mut retired_replica = None;
+    for replica in elsewhere {
+        match replica.at_ms {
+            Some(_) if retired_replica.is_none() => retired_replica = Some(replica),
+            Some(_) | None => state.discard_volume(&replica.node, replica.dir),
         }
-        state.put_volume(Volume { copy, ..volume });
     }
+    let copy = there.into_iter().next().unwrap_or_else(|| {
+        note(state, Severity::Info, &volume.id, "Copying", format!("a second copy is made on {node}"));
+        VolumeCopy {
+            node: node.clone(),
+            dir: volume.dir.copied(state.applied()),
+            at_ms: None,
+            in_sync: false,
+        }
+    });
+    state.put_volume(Volume { copy: Some(copy), retired_replica, replication_error: None, ..volume });
 }
 
-/// A slot goes on from the second copies of its volumes, because their node is lost.
-pub(super) fn take_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
-    let volumes: Vec<Volume> = state.volumes().of_slot(task).cloned().collect();
-    let is_free = state.task(task).is_none_or(|task| state.is_vacant(task));
-    if !is_free || state.heir(task).is_none() {
-        return Err(overtaken(format!("{task} can go on from second copies")));
+/// Nobody needs a group's replicas any more.
+pub(super) fn end(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
+    let group = existing_group(state, id)?;
+    if group.policy().is_some() || !state.is_ready(&group.first().node) {
+        return Err(overtaken(format!("the replica of volume {id} is surplus")));
     }
-    for volume in volumes {
-        // The node has stopped the task by itself, soon after it was lost.
-        let ended_ms = state.node(&volume.node).map_or(state.clock_ms(), |node| node.since_ms);
-        go_on(state, volume, ended_ms);
+    for volume in group.to_vec() {
+        let volume = discard_replicas(state, volume);
+        state.put_volume(volume);
     }
     Ok(Reply::Done)
 }
 
-/// The second copy becomes the volume. What its node had is kept, in case the node comes back. The task may have written until
-/// `ended_ms`.
-pub(super) fn go_on(state: &mut State, volume: Volume, ended_ms: u64) {
-    let Some(VolumeCopy { node, dir, at_ms: Some(at_ms) }) = volume.copy.clone() else {
-        return begin_anew(state, volume);
-    };
-    let missing = Duration::from_secs(ended_ms.saturating_sub(at_ms).div_ceil(1000));
-    let id = volume.id.clone();
-    let lost = volume.node.clone();
-    let kept = leave_behind(state, Volume { copy: None, ..volume.clone() });
-    let kept = kept.map(|kept| format!("; what is on {lost} is kept as volume {kept}")).unwrap_or_default();
-    let created_ms = state.clock_ms();
-    state.put_volume(Volume { node: node.clone(), dir, created_ms, copy: None, ..volume });
-    let message = format!(
-        "goes on from the second copy on {node}, because {lost} is lost: what was written in the last {} is missing{kept}",
-        humantime::format_duration(missing)
-    );
-    note(state, Severity::Warning, &id, "TookOver", message);
+/// Has the nodes remove a volume's replicas. The caller stores or removes the volume that is returned.
+pub(super) fn discard_replicas(state: &mut State, volume: Volume) -> Volume {
+    volume.replicas().for_each(|replica| state.discard_volume(&replica.node, replica.dir.clone()));
+    Volume { copy: None, retired_replica: None, replication_error: None, ..volume }
 }
 
-fn existing(state: &State, id: &VolumeId) -> Result<Volume, Refusal> {
-    state.volume(id).cloned().ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })
+/// A task is placed on a volume, and may write to it: replicas that were in sync begin to lag now.
+pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
+    let lagging = |replica: VolumeCopy| match replica.in_sync {
+        true => VolumeCopy { at_ms: Some(state.clock_ms()), in_sync: false, ..replica },
+        false => replica,
+    };
+    Volume {
+        generation: volume.generation + 1,
+        copy: volume.copy.map(lagging),
+        retired_replica: volume.retired_replica.map(lagging),
+        destination: None,
+        ..volume
+    }
+}
+
+/// Takes in what a node reports about replicas. An agent repeats its reports in each session.
+pub(super) fn news(state: &mut State, node: &NodeName, reports: &[CopyReport]) {
+    for CopyReport { dir, outcome } in reports {
+        let mut volumes = state.volumes().records().values();
+        let found =
+            volumes.find_map(|volume| Some((volume, volume.copy.as_ref().filter(|copy| copy.dir == *dir)?)));
+        let Some((volume, copy)) = found else { continue };
+        match outcome {
+            ReplicationOutcome::Stored { at_ms, idle_generation } if copy.node == *node => {
+                let in_sync = *idle_generation == Some(volume.generation);
+                if in_sync || (copy.at_ms < Some(*at_ms) && !copy.in_sync) {
+                    let (volume, copy) =
+                        (volume.clone(), VolumeCopy { at_ms: Some(*at_ms), in_sync, ..copy.clone() });
+                    store(state, volume, copy);
+                }
+            }
+            ReplicationOutcome::Failed { reason } if volume.node == *node && !copy.in_sync => {
+                let volume = volume.clone();
+                set_error(state, volume, reason);
+            }
+            ReplicationOutcome::Stored { .. } | ReplicationOutcome::Failed { .. } => {}
+        }
+    }
+}
+
+/// The replica has a newer snapshot, so a retired one is no longer needed.
+fn store(state: &mut State, volume: Volume, copy: VolumeCopy) {
+    let node = &copy.node;
+    if volume.copy.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
+        note(state, Severity::Info, &volume.id, "Copied", format!("{node} has a second copy"));
+    } else if volume.replication_error.is_some() {
+        note(
+            state,
+            Severity::Info,
+            &volume.id,
+            "ReplicaCaughtUp",
+            format!("{node} receives snapshots again"),
+        );
+    }
+    if let Some(retired) = &volume.retired_replica {
+        state.discard_volume(&retired.node, retired.dir.clone());
+    }
+    state.put_volume(Volume { copy: Some(copy), retired_replica: None, replication_error: None, ..volume });
+}
+
+/// The planner has found a group's replica missing or behind.
+pub(super) fn note_error(state: &mut State, id: &VolumeId, reason: &str) -> Result<Reply, Refusal> {
+    for volume in existing_group(state, id)?.to_vec() {
+        set_error(state, volume, reason);
+    }
+    Ok(Reply::Done)
+}
+
+/// Records the latest reason. Only the first since the last snapshot makes an event.
+fn set_error(state: &mut State, volume: Volume, reason: &str) {
+    if volume.replication_error.is_none() {
+        let message = match volume.replicas().find(|replica| replica.at_ms.is_some()) {
+            Some(replica) => {
+                let lag = humantime::format_duration(VolumeGroup::lag(replica, state.clock_ms()));
+                format!("the replica on {} is {lag} behind: {reason}", replica.node)
+            }
+            None => format!("there is no replica yet: {reason}"),
+        };
+        note(state, Severity::Warning, &volume.id, "ReplicaBehind", message);
+    }
+    state.put_volume(Volume { replication_error: Some(reason.to_owned()), ..volume });
 }

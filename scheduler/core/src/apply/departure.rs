@@ -21,13 +21,13 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> Result<
     // Whoever has second copies goes on from them.
     let loses_something = |id: &TaskId| {
         let counts = state.task(id).is_some_and(|task| !state.is_seated(task) && !state.is_done(task));
-        counts && state.heir(id).is_none()
+        counts && !state.has_heir(id)
     };
     let tasks: Vec<TaskId> = waiting(state, name).into_iter().filter(loses_something).collect();
     if !force && !tasks.is_empty() {
         return Err(Refusal::NodeAwaited { node: name.clone(), tasks });
     }
-    let is_copied = |volume: &Volume| !volume.id.is_left_behind() && state.heir(&volume.id.task).is_some();
+    let is_copied = |volume: &Volume| !volume.id.is_left_behind() && state.has_heir(&volume.id.task);
     let there = state.volumes().on_node(name).filter(|volume| !is_copied(volume));
     let volumes: Vec<VolumeId> = there.map(|volume| volume.id.clone()).collect();
     if !force && !volumes.is_empty() {

@@ -1,19 +1,18 @@
 //! Volumes become larger while their tasks run.
 
-use super::copies::drop_copy;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::resources::MemoryBytes;
-use dray_model::spec::Template;
+use dray_model::spec::{Template, VolumeMount};
 use dray_model::validate::Violation;
 use dray_model::{Migration, Volume, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A volume that is to be larger than it is.
+/// A volume that is to be larger than it is, or to have another reservation.
 struct Growth {
     volume: Volume,
-    size_bytes: u64,
+    wanted: VolumeMount,
     /// Where the manifest asks for the volume.
     field: String,
 }
@@ -26,12 +25,13 @@ fn growths(state: &State, workload: &Workload, template: &Template) -> Vec<Growt
     let mut growths = Vec::new();
     let mut seen = BTreeSet::new();
     for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name)) {
-        let size_bytes = wanted.size.0;
-        let smaller =
-            volumes.iter().filter(|volume| volume.id.name == wanted.name && volume.size_bytes < size_bytes);
-        growths.extend(smaller.map(|volume| Growth {
+        let differs = |volume: &Volume| {
+            volume.size_bytes < wanted.size.0 || volume.reserved_bytes != wanted.reserved_bytes()
+        };
+        let changed = volumes.iter().filter(|volume| volume.id.name == wanted.name && differs(volume));
+        growths.extend(changed.map(|volume| Growth {
             volume: Volume::clone(volume),
-            size_bytes,
+            wanted: wanted.clone(),
             field: field.clone(),
         }));
     }
@@ -42,8 +42,8 @@ fn growths(state: &State, workload: &Workload, template: &Template) -> Vec<Growt
 pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> Result<(), Refusal> {
     let mut promised: BTreeMap<NodeName, u64> = BTreeMap::new();
     let mut violations = Vec::new();
-    for Growth { volume, size_bytes, field } in growths(state, workload, template) {
-        let more = size_bytes - volume.size_bytes;
+    for Growth { volume, wanted, field } in growths(state, workload, template) {
+        let more = wanted.reserved_bytes().saturating_sub(volume.reserved_bytes);
         let on_node = promised.entry(volume.node.clone()).or_default();
         *on_node = on_node.saturating_add(more);
         let free = state.node(&volume.node).map_or(u64::MAX, |node| state.free(node).disk_bytes);
@@ -70,19 +70,14 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
 
 /// Makes the volumes of a workload's tasks as large as its template says.
 pub(super) fn grow_all(state: &mut State, workload: &Workload, template: &Template) {
-    for Growth { volume, size_bytes, .. } in growths(state, workload, template) {
-        grow(state, volume, size_bytes);
+    for Growth { volume, wanted, .. } in growths(state, workload, template) {
+        state.put_volume(grown(volume, &wanted));
     }
 }
 
-/// Makes a volume larger, if it is smaller than that.
-pub(super) fn grow(state: &mut State, volume: Volume, size_bytes: u64) {
-    let more = size_bytes.saturating_sub(volume.size_bytes);
-    if more > 0 {
-        // A second copy that has no room to grow is made anew elsewhere.
-        let copy = volume.copy.as_ref().and_then(|copy| state.node(&copy.node));
-        let is_full = copy.is_some_and(|node| state.free(node).disk_bytes < more);
-        let volume = if is_full { drop_copy(state, volume) } else { volume };
-        state.put_volume(Volume { size_bytes, ..volume });
-    }
+/// A volume with at least the size that a template wants, and with its reservation. The planner replaces a replica that no longer
+/// fits its node.
+pub(super) fn grown(volume: Volume, wanted: &VolumeMount) -> Volume {
+    let size_bytes = volume.size_bytes.max(wanted.size.0);
+    Volume { size_bytes, reserved_bytes: wanted.reserve.map_or(size_bytes, |reserve| reserve.0), ..volume }
 }

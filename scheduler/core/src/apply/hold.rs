@@ -44,7 +44,7 @@ pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
     // neither removed nor written to. The log forgets them, and records them again when their nodes report them.
     abort_where(state, "the cluster was resumed from an old log", |_| true);
     for volume in state.volumes().records().values().cloned().collect::<Vec<_>>() {
-        state.put_volume(Volume { copy: None, ..volume });
+        state.put_volume(Volume { copy: None, retired_replica: None, replication_error: None, ..volume });
     }
     for node in state.nodes().keys().cloned().collect::<Vec<_>>() {
         state.forget_discarded_volumes(&node);

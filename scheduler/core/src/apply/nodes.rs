@@ -5,7 +5,7 @@ use super::checkpoints::{fail_where, restore_on};
 use super::daemons;
 use super::levels::seat_first;
 use crate::outcome::{Blocked, Reply};
-use crate::place::{Room, check_leaves, to_drain};
+use crate::place::{Room, check_leaves, idle_volumes_to_drain, to_drain};
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level as Severity;
@@ -83,6 +83,7 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
         deleting: false,
         registered_ms: now_ms,
         silent: false,
+        disk_pressure: false,
         left_by_drain: None,
         relabelled: LabelChanges::new(),
     });
@@ -267,7 +268,32 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
             Err(refusal) => blocked.push(Blocked { task: task.id.clone(), reason: refusal.to_string() }),
         }
     }
+    for (slot, blocker) in idle_volumes_to_drain(state, name) {
+        match blocker {
+            None => moving.push(slot),
+            Some(reason) => blocked.push(Blocked { task: slot, reason }),
+        }
+    }
+    // A slot may have left volumes behind.
+    moving.dedup();
     Ok(Reply::Drain { moving, blocked })
+}
+
+/// Records whether a node's disk is nearly full.
+pub(super) fn note_disk_pressure(state: &mut State, name: &NodeName, is_short: bool) {
+    if state.node(name).is_none_or(|node| node.disk_pressure == is_short) {
+        return;
+    }
+    state.edit_node(name, |node| node.disk_pressure = is_short);
+    if is_short {
+        let message = format!(
+            "its disk is nearly full, so it gets no new tasks, and writes to thin volumes may soon fail; free some space, \
+             or run `clusterctl drain {name}`"
+        );
+        note(state, Severity::Warning, name, "DiskPressure", message);
+    } else {
+        note(state, Severity::Info, name, "NoDiskPressure", "its disk has free space again".into());
+    }
 }
 
 /// Says that a drain has emptied its node, or why tasks can't leave.

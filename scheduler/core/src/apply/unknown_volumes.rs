@@ -3,7 +3,7 @@
 //! They are recorded like volumes that their slot has left behind, such as `db-0/data.1`. No task gets one unless a user attaches it.
 
 use super::nodes::existing;
-use super::volumes::note;
+use super::volumes::{free_number, note};
 use crate::command::Op;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -27,18 +27,21 @@ pub(super) fn record(
     volumes: &BTreeMap<VolumeDir, u64>,
 ) -> Result<Reply, Refusal> {
     existing(state, node)?;
+    // Volumes of a slot that came to the node together are one consistency group, and get one number.
+    let mut numbers = BTreeMap::new();
     for (dir, size_bytes) in unknown(state, node, volumes) {
         let Some(first) = dir.first_id() else { continue };
-        let Some(id) = (1..).map(|number| first.left_behind(number)).find(|id| state.volume(id).is_none())
-        else {
-            continue;
-        };
+        let arrival = dir.as_str().rsplit('@').next().unwrap_or_default().to_owned();
+        let number =
+            *numbers.entry((first.task.clone(), arrival)).or_insert_with(|| free_number(state, &first.task));
+        let id = Some(first.left_behind(number)).filter(|id| state.volume(id).is_none());
+        let id = id.unwrap_or_else(|| first.left_behind(free_number(state, &first.task)));
         let message = format!(
             "{node} has this volume, which the log didn't know; check its contents before `clusterctl volume attach {id}`"
         );
         note(state, Severity::Warning, &id, "Found", message);
         let (node, created_ms) = (node.clone(), state.clock_ms());
-        state.put_volume(Volume { id, node, dir, size_bytes, created_ms, used: true, copy: None });
+        state.put_volume(Volume { used: true, ..Volume::new(id, node, dir, size_bytes, created_ms) });
     }
     Ok(Reply::Done)
 }
@@ -57,7 +60,7 @@ fn unknown(state: &State, node: &NodeName, all: &BTreeMap<VolumeDir, u64>) -> BT
 fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
     let volumes = state.volumes();
     let own = volumes.on_node(node).map(|volume| &volume.dir);
-    let replicas = volumes.records().values().flat_map(|volume| &volume.copy);
+    let replicas = volumes.records().values().flat_map(Volume::replicas);
     let replicas = replicas.filter(|replica| replica.node == *node).map(|replica| &replica.dir);
     let incoming = state.migrations().values().filter(|m| m.target == *node && m.is_undecided());
     let incoming = incoming.flat_map(|m| volumes.of_slot(&m.task).map(|volume| volume.dir.moved(m.id)));
@@ -74,11 +77,8 @@ mod tests {
         let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
         let dir = |text: &str| text.parse::<VolumeDir>().unwrap();
         let id = "db-0/data".parse().unwrap();
-        run(
-            &mut state,
-            Op::ImportVolume { id, node: node.clone(), dir: dir("db-0.data.1@1"), size_bytes: 1 },
-        )
-        .unwrap();
+        let volumes = vec![crate::command::ImportedVolume { id, dir: dir("db-0.data.1@1"), size_bytes: 1 }];
+        run(&mut state, Op::ImportVolume { node: node.clone(), volumes }).unwrap();
         state.discard_volume(&node, dir("db-0.data.2@1"));
         let all =
             ["db-0.data.1@1", "db-0.data.2@1", "db-0.data.3@m-7", "junk"].map(|text| (dir(text), 5)).into();

@@ -7,16 +7,21 @@
 //!                   '-> left behind: its slot goes on elsewhere without it; it is kept under another name
 //! ```
 
-use super::copies::{drop_copy, go_on};
-use super::growth::grow;
+use super::copies::{discard_replicas, open_for_writing};
+use super::failover::{follow_task, go_on};
+use super::growth::grown;
+use crate::command::ImportedVolume;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
+use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::event::Level as Severity;
 use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::spec::Template;
 use dray_model::task::Desired;
+use dray_model::volume::PROJECT_LABEL;
 use dray_model::{Migration, Task, TaskPhase, Volume, VolumeDir, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A task gets a node: its volumes are there, or are made there. If the task begins `anew` (from a checkpoint), or on another
 /// node because its own is lost, it leaves the volumes behind that it had.
@@ -31,56 +36,96 @@ pub(super) fn place(
         return;
     }
     let old = state.volumes().of_slot(task).filter(|volume| anew || volume.node != *node);
-    for volume in old.cloned().collect::<Vec<_>>() {
-        begin_anew(state, volume);
-    }
+    let old = old.cloned().collect();
+    begin_anew(state, old);
     make_missing(state, task, template, node, epoch);
+    let project =
+        state.workload(&task.workload).and_then(|workload| workload.labels.get(PROJECT_LABEL)).cloned();
+    for volume in state.volumes().of_slot(task).cloned().collect::<Vec<_>>() {
+        state.put_volume(Volume { project: project.clone(), ..open_for_writing(state, volume) });
+    }
 }
 
 /// Notes the volumes that a template wants and the slot doesn't have yet, and lets those grow that are to be larger.
 fn make_missing(state: &mut State, task: &TaskId, template: &Template, node: &NodeName, epoch: Epoch) {
-    for wanted in template.containers.iter().flat_map(|container| &container.volumes) {
+    for wanted in template.volumes() {
         let id = VolumeId { task: task.clone(), name: wanted.name.clone() };
-        match state.volume(&id).cloned() {
-            Some(volume) => grow(state, volume, wanted.size.0),
-            None => {
-                let created_ms = state.clock_ms();
-                let dir = VolumeDir::new(&id, created_ms, epoch);
-                let (node, size_bytes) = (node.clone(), wanted.size.0);
-                state.put_volume(Volume { id, node, dir, size_bytes, created_ms, used: false, copy: None });
-            }
+        let volume = state.volume(&id).cloned().unwrap_or_else(|| {
+            let dir = VolumeDir::new(&id, state.clock_ms(), epoch);
+            Volume::new(id, node.clone(), dir, wanted.size.0, state.clock_ms())
+        });
+        state.put_volume(grown(volume, wanted));
+    }
+}
+
+/// A slot goes on without what its volumes had.
+pub(super) fn begin_anew(state: &mut State, volumes: Vec<Volume>) {
+    for (Volume { id, node, .. }, kept) in volumes.iter().zip(leave_behind(state, volumes.clone())) {
+        let message =
+            format!("{} of {} begins anew; what it had is kept on {node} as volume {kept}", id.name, id.task);
+        note(state, Severity::Warning, id, "LeftBehind", message);
+    }
+}
+
+/// Keeps volumes of one slot under the next free number, on their node only. Returns their new names.
+pub(super) fn leave_behind(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
+    let Some(first) = volumes.first() else { return Vec::new() };
+    let number = free_number(state, &first.id.task);
+    let rename = |volume: Volume| Volume { id: volume.id.left_behind(number), destination: None, ..volume };
+    volumes.iter().for_each(|volume| state.remove_volume(&volume.id));
+    let volumes: Vec<Volume> = volumes.into_iter().map(rename).collect();
+    let names = volumes.iter().map(|volume| volume.id.clone()).collect();
+    put_without_replicas(state, volumes);
+    names
+}
+
+/// Stores volumes of one slot without their replicas. A replica of a volume that is out of reach may be all that is left of the
+/// data, so it becomes a volume of its own.
+fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
+    let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
+    for mut volume in volumes {
+        let is_lost = !state.is_ready(&volume.node);
+        let replicas = [&mut volume.copy, &mut volume.retired_replica];
+        for replica in replicas
+            .map(|replica| replica.take_if(|one| is_lost && one.at_ms.is_some()))
+            .into_iter()
+            .flatten()
+        {
+            let at_ms = replica.at_ms.unwrap_or_default();
+            let own =
+                Volume::new(volume.id.clone(), replica.node.clone(), replica.dir, volume.size_bytes, at_ms);
+            let own = Volume { used: true, reserved_bytes: volume.reserved_bytes, ..own };
+            rescued.entry((replica.node, at_ms)).or_default().push(own);
+        }
+        let volume = discard_replicas(state, volume);
+        state.put_volume(volume);
+    }
+    for snapshot in rescued.into_values() {
+        let number = free_number(state, &snapshot[0].id.task);
+        for volume in snapshot {
+            let (id, node) = (volume.id.left_behind(number), &volume.node);
+            note(
+                state,
+                Severity::Info,
+                &id,
+                "ReplicaKept",
+                format!("this was the replica of {} on {node}", volume.id),
+            );
+            state.put_volume(Volume { id, ..volume });
         }
     }
 }
 
-/// A slot goes on without what a volume had.
-pub(super) fn begin_anew(state: &mut State, volume: Volume) {
-    let Volume { id, node, .. } = volume.clone();
-    if let Some(kept) = leave_behind(state, volume) {
-        let message =
-            format!("{} of {} begins anew; what it had is kept on {node} as volume {kept}", id.name, id.task);
-        note(state, Severity::Warning, &id, "LeftBehind", message);
-    }
+/// The lowest number that no volume of a slot has.
+pub(super) fn free_number(state: &State, slot: &TaskId) -> u32 {
+    let taken: BTreeSet<&str> =
+        state.volumes().all_of_slot(slot).filter_map(|volume| volume.id.number()).collect();
+    (1..u32::MAX).find(|number| !taken.contains(number.to_string().as_str())).unwrap_or(u32::MAX)
 }
 
-/// Keeps a volume under the next free name, on its node only. Returns that name.
-pub(super) fn leave_behind(state: &mut State, volume: Volume) -> Option<VolumeId> {
-    let volume = drop_copy(state, volume);
-    let id = (1..).map(|number| volume.id.left_behind(number)).find(|id| state.volume(id).is_none())?;
-    state.remove_volume(&volume.id);
-    state.put_volume(Volume { id: id.clone(), ..volume });
-    Some(id)
-}
-
-/// The log gives a task to a migration's target: the volumes are there now, and the source's copies are out of date.
+/// The log gives a task to a migration's target: the volumes are there now.
 pub(super) fn commit(state: &mut State, migration: &Migration) {
-    for volume in state.carried_volumes(&migration.task).cloned().collect::<Vec<_>>() {
-        let dir = volume.dir.moved(migration.id);
-        state.discard_volume(&volume.node, volume.dir.clone());
-        let has_copy = volume.copy.as_ref().is_some_and(|copy| copy.node == migration.target);
-        let volume = if has_copy { drop_copy(state, volume) } else { volume };
-        state.put_volume(Volume { node: migration.target.clone(), dir, ..volume });
-    }
+    follow_task(state, &migration.task, &migration.target, |dir| dir.moved(migration.id));
 }
 
 /// A migration is called off that had begun: what the target has got of the volumes is of no use.
@@ -136,7 +181,7 @@ pub(super) fn delete(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal>
 }
 
 fn remove(state: &mut State, volume: Volume) {
-    let volume = drop_copy(state, volume);
+    let volume = discard_replicas(state, volume);
     state.discard_volume(&volume.node, volume.dir.clone());
     state.remove_volume(&volume.id);
     note(
@@ -160,80 +205,119 @@ pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
 /// second copies if there are any.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     state.forget_discarded_volumes(node);
-    let there = state.volumes().on_node(node).filter(|volume| !volume.id.is_left_behind());
-    for volume in there.cloned().collect::<Vec<_>>() {
-        // It may have run on without the cluster until its machine was switched off.
-        go_on(state, volume, state.clock_ms());
+    for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>() {
+        match volumes[0].id.is_left_behind() {
+            true => put_without_replicas(state, volumes),
+            // It may have run on without the cluster until its machine was switched off.
+            false => go_on(state, &volumes[0].id.task, state.clock_ms()),
+        }
     }
-    let copied = |volume: &&Volume| volume.copy.as_ref().is_some_and(|copy| copy.node == *node);
-    let copied = state.volumes().records().values().filter(copied);
-    for volume in copied.cloned().collect::<Vec<_>>() {
-        drop_copy(state, volume);
+    let is_concerned = |volume: &&Volume| {
+        volume.replicas().any(|replica| replica.node == *node) || volume.destination.as_ref() == Some(node)
+    };
+    for mut volume in state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>() {
+        volume.copy.take_if(|replica| replica.node == *node);
+        volume.retired_replica.take_if(|replica| replica.node == *node);
+        volume.destination.take_if(|destination| destination == node);
+        state.put_volume(volume);
     }
 }
 
-/// A user's import has reached a node. If the slot has such a volume already, or others elsewhere, the new one waits under the next
-/// free number until a user attaches it.
+/// A user's import has reached a node. If the slot has one of these volumes already, or others elsewhere, all new ones wait under
+/// the next free number until a user attaches them.
 pub(super) fn import(
     state: &mut State,
-    id: &VolumeId,
     node: &NodeName,
-    dir: &VolumeDir,
-    size_bytes: u64,
+    imported: &[ImportedVolume],
 ) -> Result<Reply, Refusal> {
     state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
-    if state.volumes().records().values().any(|known| known.dir == *dir) {
-        // A scheduler that got no answer has asked again.
-        return Ok(Reply::Done);
+    let is_new = |one: &&ImportedVolume| state.volumes().records().values().all(|known| known.dir != one.dir);
+    // A scheduler that got no answer may have asked again.
+    let Some(first) = imported.first().filter(is_new) else { return Ok(Reply::Done) };
+    let slot = &first.id.task;
+    let fits = state.volumes().of_slot(slot).all(|other| other.node == *node);
+    let has_task = state.task(slot).is_some_and(|task| task.node.is_some());
+    let is_free = |one: &ImportedVolume| match one.id.number() {
+        Some(number) => state.volumes().all_of_slot(slot).all(|other| other.id.number() != Some(number)),
+        None => state.volume(&one.id).is_none() && fits && !has_task,
+    };
+    let number = (!imported.iter().all(is_free)).then(|| free_number(state, slot));
+    for ImportedVolume { id, dir, size_bytes } in imported {
+        let id = number.map_or_else(|| id.clone(), |number| id.left_behind(number));
+        note(state, Severity::Info, &id, "Imported", format!("it is on {node}"));
+        let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
+        state.put_volume(Volume { used: true, ..volume });
     }
-    let fits = state.volumes().of_slot(&id.task).all(|other| other.node == *node);
-    let has_task = state.task(&id.task).is_some_and(|task| task.node.is_some());
-    let is_free = state.volume(id).is_none() && (id.is_left_behind() || (fits && !has_task));
-    let next = || (1..).map(|number| id.left_behind(number)).find(|other| state.volume(other).is_none());
-    let id = if is_free { id.clone() } else { next().unwrap_or_else(|| id.clone()) };
-    let (node, dir, created_ms) = (node.clone(), dir.clone(), state.clock_ms());
-    note(state, Severity::Info, &id, "Imported", format!("it is on {node}"));
-    state.put_volume(Volume { id, node, dir, size_bytes, created_ms, used: true, copy: None });
     Ok(Reply::Done)
 }
 
-/// Gives a slot another volume, for instance one that it had left behind. The two change names.
+/// Gives a slot another volume, for instance one that it had left behind. The two change names. Volumes that were left behind
+/// together come back together, unless the user gives one of them another name.
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<Reply, Refusal> {
-    let unknown = || Refusal::UnknownVolume { id: id.clone() };
-    let volume = state.volume(id).cloned().ok_or_else(unknown)?;
-    let present = state.volume(to).cloned();
-    for used in present.iter().chain([&volume]) {
-        if let Some(task) = state.user_of_volume(used) {
-            return Err(Refusal::VolumeInUse { id: used.id.clone(), task: task.clone() });
-        }
-    }
+    let group = existing_group(state, id)?;
+    let is_whole = id.is_left_behind() && id.base_name() == to.name;
+    let target = |volume: &Volume| match is_whole {
+        true => VolumeId { task: to.task.clone(), name: volume.id.base_name().to_owned() },
+        false => to.clone(),
+    };
+    let members = group.volumes().filter(|volume| is_whole || volume.id == *id);
+    let swaps: Vec<(Volume, VolumeId)> = members.map(|volume| (volume.clone(), target(volume))).collect();
+    check_attach(state, &swaps)?;
     if id == to || to.is_left_behind() {
         return Err(Refusal::NoSlot { id: to.clone() });
     }
-    check_together(state, &volume, to)?;
-    state.remove_volume(id);
-    if let Some(present) = present {
-        state.remove_volume(to);
-        state.put_volume(Volume { id: id.clone(), ..present });
+    let mut replaced = Vec::new();
+    for (volume, to) in swaps {
+        state.remove_volume(&volume.id);
+        replaced
+            .extend(state.volume(&to).cloned().map(|present| Volume { id: volume.id.clone(), ..present }));
+        note(state, Severity::Info, &to, "Attached", format!("it was {} before", volume.id));
+        state.put_volume(Volume { id: to, ..volume });
     }
-    note(state, Severity::Info, to, "Attached", format!("it was {id} before"));
-    state.put_volume(Volume { id: to.clone(), ..volume });
+    match id.is_left_behind() {
+        true => put_without_replicas(state, replaced),
+        false => replaced.into_iter().for_each(|volume| state.put_volume(volume)),
+    }
     Ok(Reply::Done)
 }
 
-/// Refuses a volume for a slot that has others on another node.
-fn check_together(state: &State, volume: &Volume, to: &VolumeId) -> Result<(), Refusal> {
-    let mut others =
-        state.volumes().of_slot(&to.task).filter(|other| other.id != *to && other.id != volume.id);
-    match others.find(|other| other.node != volume.node) {
-        None => Ok(()),
-        Some(other) => Err(Refusal::VolumesApart {
-            id: volume.id.clone(),
-            node: volume.node.clone(),
-            other: other.id.clone().into(),
-            there: other.node.clone(),
-        }),
+/// Refuses volumes that are in use or gone, and whatever would leave a slot with volumes on two nodes.
+fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refusal> {
+    let is_swapped =
+        |other: &Volume| swaps.iter().any(|(volume, to)| other.id == volume.id || other.id == *to);
+    for (volume, to) in swaps {
+        let present = state.volume(to);
+        for used in present.into_iter().chain([volume]) {
+            if let Some(task) = state.user_of_volume(used) {
+                return Err(Refusal::VolumeInUse { id: used.id.clone(), task: task.clone() });
+            }
+        }
+        if state.node(&volume.node).is_none() {
+            let why = format!(
+                "is on {}, which was deleted; `clusterctl get volumes` lists the others",
+                volume.node
+            );
+            return Err(Refusal::VolumeUnavailable { id: volume.id.clone(), why });
+        }
+        let back = present.filter(|_| !volume.id.is_left_behind()).map(|present| (present, &volume.id));
+        for (arriving, name) in [(volume, to)].into_iter().chain(back) {
+            let mut others = state.volumes().of_slot(&name.task).filter(|other| !is_swapped(other));
+            if let Some(other) = others.find(|other| other.node != arriving.node) {
+                return Err(Refusal::VolumesApart {
+                    id: arriving.id.clone(),
+                    node: arriving.node.clone(),
+                    other: other.id.clone().into(),
+                    there: other.node.clone(),
+                });
+            }
+        }
     }
+    Ok(())
+}
+
+pub(super) fn existing_group<'a>(state: &'a State, id: &VolumeId) -> Result<VolumeGroup<'a>, Refusal> {
+    let volume = state.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })?;
+    Ok(VolumeGroup::of(state, volume))
 }
 
 pub(super) fn note(state: &mut State, level: Severity, id: &VolumeId, reason: &str, message: String) {

@@ -323,7 +323,15 @@ fn volume_warnings(
         warnings.push(format!("kept, but not mounted by this template: {left_out}"));
     }
     let news = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
-    let has_single = new.template.volumes().any(|volume| volume.copies < 2);
+    let is_replicated = new.template.replication().is_some();
+    if let Some(single) = new.template.volumes().find(|volume| changed && is_replicated && volume.copies < 2)
+    {
+        warnings.push(format!(
+            "volume {} is replicated too, because the volumes of a task are one consistency group",
+            single.name
+        ));
+    }
+    let has_single = new.template.has_volumes() && !is_replicated;
     if news && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
             "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds starts on another node with empty \

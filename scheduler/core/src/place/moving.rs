@@ -5,6 +5,7 @@ use super::{Carried, Needs, Ranking, Room, check_open, feasible_with, leftovers}
 use crate::checkpoints::taking;
 use crate::moves::given_up;
 use crate::refusal::{Obstacle, Refusal};
+use crate::replication::VolumeGroup;
 use crate::spares::check_serving;
 use crate::state::State;
 use crate::waiting::reason;
@@ -123,6 +124,22 @@ pub fn choose(
 pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> impl Iterator<Item = &'a Task> + use<'a> {
     let has_ended = |task: &Task| matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
     state.tasks_on(node).filter(move |task| !has_ended(task) && !state.is_seated(task))
+}
+
+/// The slots with volumes on a draining node that no running task carries away, each with what keeps them there, if anything.
+pub(crate) fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<String>)> {
+    let idle = VolumeGroup::on_node(state, node).filter(|group| group.is_idle() && group.must_leave());
+    let blocker = |group: &VolumeGroup<'_>| {
+        let why = if !state.is_ready(node) {
+            "its node is lost"
+        } else if !state.nodes().values().any(|other| group.may_move_to(other)) {
+            "no open node has the disk capacity and the labels for it"
+        } else {
+            group.first().replication_error.as_deref()?
+        };
+        Some(format!("volume {} can't be moved: {why}", group.first().id))
+    };
+    idle.map(|group| (group.first().id.task.clone(), blocker(&group))).collect()
 }
 
 /// Whether draining its node takes a task away from it, now or later; takes the room that it will need.

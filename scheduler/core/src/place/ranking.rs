@@ -57,7 +57,7 @@ impl<'a> Room<'a> {
     }
 
     /// What will be free on a node.
-    pub(super) fn free(&self, node: &Node) -> Amounts {
+    pub(crate) fn free(&self, node: &Node) -> Amounts {
         node.about.room().minus(self.taken(node).amounts)
     }
 

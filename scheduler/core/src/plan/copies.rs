@@ -1,100 +1,158 @@
-//! Second copies of volumes: finds nodes for those that are wanted, gives up those that aren't, and lets tasks go on from them when
-//! their nodes don't come back.
+//! Replicas of consistency groups: finds nodes for those that are wanted, gives up those that aren't, warns of those that are
+//! behind, and fails tasks over to them. An idle group leaves its node the same way: it is replicated, and the replica is promoted.
 
 use super::{Config, Plan};
 use crate::command::Op;
-use crate::state::State;
-use dray_model::ids::{NodeName, TaskId};
+use crate::place::Room;
+use crate::replication::VolumeGroup;
+use crate::state::{State, disk};
+use dray_model::ids::NodeName;
 use dray_model::spec::NodeLossPolicy;
-use dray_model::{Liveness, Node, Task, Volume, VolumeCopy};
-use std::collections::{BTreeMap, BTreeSet};
+use dray_model::{Liveness, Node};
+use std::collections::BTreeMap;
 
-pub(super) fn plan_copies(state: &State, now_ms: u64, config: &Config, plan: &mut Plan) {
-    let copied = |volume: &&Volume| volume.copy.is_some() || wants_copy(state, volume);
-    let mut kept: Option<BTreeMap<&NodeName, usize>> = None;
-    for volume in state.volumes().records().values().filter(copied) {
-        match &volume.copy {
-            Some(copy) if !wants_copy(state, volume) => end(volume, copy, "one copy is wanted", plan),
-            Some(copy) if is_given_up(state, copy, now_ms, config) => {
-                end(volume, copy, "its node is lost", plan);
-            }
-            Some(_) => {}
-            None => {
-                let kept = kept.get_or_insert_with(|| count(state));
-                if let Some(node) = choose(state, volume, kept) {
-                    *kept.entry(node).or_default() += 1;
-                    let op = Op::CopyVolume { id: volume.id.clone(), node: node.clone() };
-                    plan.push(op, "two copies are wanted");
-                }
+/// Lets tasks go on from their replicas. Whoever has chosen `restart` doesn't want to wait for the node to come back.
+pub(super) fn plan_failovers(state: &State, now_ms: u64, config: &Config, plan: &mut Plan) {
+    let lost = state.nodes().values().filter(|node| node.liveness == Liveness::Lost && !state.has_left(node));
+    for node in lost {
+        // Also those that aren't on the node any more, but wait for it because their volumes are there.
+        let slots = state.volumes().on_node(&node.name).filter(|volume| !volume.id.is_left_behind());
+        for task in slots.filter_map(|volume| state.task(&volume.id.task)) {
+            let chosen = state.workload(&task.id.workload).and_then(|workload| workload.spec.on_node_loss);
+            let is_due = chosen == Some(NodeLossPolicy::Restart) || is_lost_for_good(node, now_ms, config);
+            if is_due && state.is_waiting(task) && state.has_heir(&task.id) {
+                plan.push_for(
+                    &task.id,
+                    Op::TakeOver { task: task.id.clone() },
+                    format!("{} is lost", node.name),
+                );
             }
         }
     }
-    plan_heirs(state, now_ms, config, plan);
 }
 
-fn end(volume: &Volume, copy: &VolumeCopy, reason: &str, plan: &mut Plan) {
-    plan.push(Op::EndCopy { id: volume.id.clone() }, format!("{reason}; it is on {}", copy.node));
-}
-
-/// Whether the volume's workload asks for a second copy.
-fn wants_copy(state: &State, volume: &Volume) -> bool {
-    let workload = state.workload(&volume.id.task.workload).filter(|_| !volume.id.is_left_behind());
-    let mut wanted = workload.into_iter().flat_map(|workload| workload.spec.template.volumes());
-    wanted.any(|wanted| wanted.name == volume.id.name && wanted.copies > 1)
-}
-
-/// Whether another node should keep the copy.
-fn is_given_up(state: &State, copy: &VolumeCopy, now_ms: u64, config: &Config) -> bool {
-    state.node(&copy.node).is_none_or(|node| is_lost_for_good(node, now_ms, config))
+pub(super) fn plan_copies(room: &mut Room<'_>, now_ms: u64, config: &Config, plan: &mut Plan) {
+    let state = room.state();
+    let mut planner = ReplicaPlanner { state, room, now_ms, config, plan, counts: None };
+    // While a primary is lost, its replicas stay as they are: they may be all that is left.
+    for group in VolumeGroup::all(state).filter(|group| state.is_ready(&group.first().node)) {
+        planner.plan_replica(&group);
+    }
 }
 
 fn is_lost_for_good(node: &Node, now_ms: u64, config: &Config) -> bool {
     node.liveness == Liveness::Lost && now_ms.saturating_sub(node.since_ms) >= config.give_up_ms
 }
 
-/// How many copies each node keeps.
-fn count(state: &State) -> BTreeMap<&NodeName, usize> {
-    let mut kept = BTreeMap::new();
-    for copy in state.volumes().records().values().filter_map(|volume| volume.copy.as_ref()) {
-        *kept.entry(&copy.node).or_default() += 1;
-    }
-    kept
-}
-
-/// The node that is to keep a copy: the one that has those of the slot's other volumes, or else the one with the fewest.
-fn choose<'a>(
+struct ReplicaPlanner<'a, 'p> {
     state: &'a State,
-    volume: &Volume,
-    kept: &BTreeMap<&'a NodeName, usize>,
-) -> Option<&'a NodeName> {
-    let mut others = state.volumes().of_slot(&volume.id.task).filter_map(|other| other.copy.as_ref());
-    if let Some(copy) = others.next() {
-        let node = state.node(&copy.node).filter(|node| node.name != volume.node);
-        return node.filter(|node| state.free(node).disk_bytes >= volume.size_bytes).map(|node| &node.name);
-    }
-    let has_room = |node: &&Node| state.free(node).disk_bytes >= volume.size_bytes;
-    let open =
-        state.nodes().values().filter(|node| node.is_open() && node.name != volume.node).filter(has_room);
-    open.min_by_key(|node| (kept.get(&node.name).copied().unwrap_or(0), &node.name)).map(|node| &node.name)
+    room: &'p mut Room<'a>,
+    now_ms: u64,
+    config: &'p Config,
+    plan: &'p mut Plan,
+    /// How many replicas each node keeps, with those of this plan. Counted when first needed.
+    counts: Option<BTreeMap<&'a NodeName, usize>>,
 }
 
-/// Lets tasks go on from second copies. Whoever has chosen `restart` doesn't want to wait for the node to come back.
-fn plan_heirs(state: &State, now_ms: u64, config: &Config, plan: &mut Plan) {
-    let lost = state.nodes().values().filter(|node| node.liveness == Liveness::Lost);
-    for node in lost {
-        // Also those that aren't on the node any more, but wait for it because their volumes are there.
-        let slots: BTreeSet<&TaskId> =
-            state.volumes().on_node(&node.name).map(|volume| &volume.id.task).collect();
-        let waits = |task: &&Task| state.is_waiting(task) && state.heir(&task.id).is_some();
-        for task in slots.into_iter().filter_map(|slot| state.task(slot)).filter(waits) {
-            let chosen = state.workload(&task.id.workload).and_then(|workload| workload.spec.on_node_loss);
-            if chosen == Some(NodeLossPolicy::Restart) || is_lost_for_good(node, now_ms, config) {
-                take_over(&task.id, node, plan);
-            }
+impl<'a> ReplicaPlanner<'a, '_> {
+    fn plan_replica(&mut self, group: &VolumeGroup<'a>) {
+        let id = &group.first().id;
+        let workload = self.state.workload(&id.task.workload);
+        // The replica of a deleted workload's volume stays as long as the volume.
+        let has_no_workload = !id.is_left_behind() && workload.is_none();
+        let is_being_deleted = workload.is_some_and(|workload| workload.deleting);
+        if is_being_deleted || (group.must_leave() && group.is_idle() && self.plan_move(group)) {
+            return;
+        }
+        if group.policy().is_some() {
+            self.plan_wanted(group);
+        } else if !has_no_workload && (group.has_replicas() || group.first().replication_error.is_some()) {
+            self.push(group, Op::EndCopy { id: id.clone() }, "one copy is wanted");
         }
     }
+
+    /// Takes an idle group one step towards another node. Returns false if no node can take the group.
+    fn plan_move(&mut self, group: &VolumeGroup<'a>) -> bool {
+        let id = group.first().id.clone();
+        let reason = format!("it leaves {}", group.first().node);
+        if !self.target(group).is_some_and(|node| group.may_move_to(node)) {
+            let Some(node) = self.choose(group, |node| group.may_move_to(node)) else { return false };
+            self.push(group, Op::CopyVolume { id, node }, reason);
+        } else if group.is_in_sync() {
+            self.push(group, Op::PromoteReplica { id }, reason);
+        }
+        true
+    }
+
+    /// Keeps a replica on a node that can hold it, and says why if the replica is missing or too far behind.
+    fn plan_wanted(&mut self, group: &VolumeGroup<'a>) {
+        let (id, target) = (group.first().id.clone(), self.target(group));
+        let is_usable = |node: &Node| {
+            !is_lost_for_good(node, self.now_ms, self.config) && !node.disk_pressure && group.fits(node)
+        };
+        if !target.is_some_and(is_usable)
+            && let Some(node) = self.choose(group, |node| node.is_open() && group.fits(node))
+        {
+            let reason = match target {
+                Some(old) => format!("{} is lost or short of disk space", old.name),
+                None => "two copies are wanted".into(),
+            };
+            return self.push(group, Op::CopyVolume { id, node }, reason);
+        }
+        if group.first().replication_error.is_none()
+            && let Some(reason) = self.problem(group)
+        {
+            self.push(group, Op::NoteReplicationError { id, reason }, "its replica is behind");
+        }
+    }
+
+    /// What is wrong with a replica, as far as the log shows it. Agents report the errors of transfers.
+    fn problem(&self, group: &VolumeGroup<'a>) -> Option<String> {
+        let Some(target) = self.target(group) else {
+            return Some("no other open node has the disk capacity for a replica".into());
+        };
+        let lag = VolumeGroup::lag(group.complete_replica()?, self.now_ms);
+        (lag > group.policy()?.max_lag).then(|| match target.liveness {
+            Liveness::Lost => format!("{} is lost", target.name),
+            Liveness::Ready => format!(
+                "no snapshot has reached {} within maxLag: the transfer is too slow, or the task is starting or migrating",
+                target.name
+            ),
+        })
+    }
+
+    fn push(&mut self, group: &VolumeGroup<'a>, op: Op, reason: impl Into<String>) {
+        self.plan.push_for(&group.first().id.task, op, reason);
+    }
+
+    fn target(&self, group: &VolumeGroup<'a>) -> Option<&'a Node> {
+        self.state.node(group.replica_node()?)
+    }
+
+    /// The best node for a replica: one that could run the task, that has a part of the replica, and that keeps the fewest.
+    fn choose(&mut self, group: &VolumeGroup<'a>, is_eligible: impl Fn(&Node) -> bool) -> Option<NodeName> {
+        let state = self.state;
+        let counts = self.counts.get_or_insert_with(|| count_replicas(state));
+        let has_room = |node: &Node| self.room.free(node).disk_bytes >= group.bytes_needed_on(&node.name);
+        let others = state
+            .nodes()
+            .values()
+            .filter(|node| node.name != group.first().node && is_eligible(node) && has_room(node));
+        let best = others.min_by_key(|node| {
+            let has_part =
+                group.volumes().flat_map(|volume| volume.replicas()).any(|one| one.node == node.name);
+            (!group.suits(node), !has_part, counts.get(&node.name).copied().unwrap_or(0), &node.name)
+        })?;
+        *counts.entry(&best.name).or_default() += group.volumes().count();
+        self.room.take(&best.name, disk(group.bytes_needed_on(&best.name)));
+        Some(best.name.clone())
+    }
 }
 
-fn take_over(task: &TaskId, node: &Node, plan: &mut Plan) {
-    plan.push_for(task, Op::TakeOver { task: task.clone() }, format!("{} is lost", node.name));
+fn count_replicas(state: &State) -> BTreeMap<&NodeName, usize> {
+    let mut counts = BTreeMap::new();
+    for copy in state.volumes().records().values().filter_map(|volume| volume.copy.as_ref()) {
+        *counts.entry(&copy.node).or_default() += 1;
+    }
+    counts
 }

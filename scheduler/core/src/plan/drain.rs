@@ -8,7 +8,9 @@ use super::{Config, Plan};
 use crate::command::Op;
 use crate::moves::{DRAIN, failed_since, given_up};
 use crate::outcome::Blocked;
-use crate::place::{Room, Wish, check_leaves, check_move_within, has_nothing_to_carry, to_drain};
+use crate::place::{
+    Room, Wish, check_leaves, check_move_within, has_nothing_to_carry, idle_volumes_to_drain, to_drain,
+};
 use crate::spares::Spares;
 use crate::state::State;
 use dray_model::ids::NodeName;
@@ -55,7 +57,10 @@ fn plan_end(state: &State, node: &Node, plan: &mut Plan) {
         let reason = check_leaves(&mut room, task).err()?.to_string();
         Some(Blocked { task: task.id.clone(), reason })
     };
-    let Some(blocked) = to_drain(state, &node.name).map(stays).collect::<Option<Vec<_>>>() else { return };
+    let volumes = idle_volumes_to_drain(state, &node.name).into_iter();
+    let volumes = volumes.map(|(task, blocker)| Some(Blocked { task, reason: blocker? }));
+    let blocked: Option<Vec<_>> = to_drain(state, &node.name).map(stays).chain(volumes).collect();
+    let Some(blocked) = blocked else { return };
     if node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect()) {
         plan.push(Op::SettleDrain { node: node.name.clone(), blocked }, "nothing more can move");
     }

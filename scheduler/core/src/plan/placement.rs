@@ -5,6 +5,7 @@ use super::Plan;
 use crate::checkpoints::start;
 use crate::command::Op;
 use crate::place::{Needs, Ranking, Room, way_to_room};
+use crate::replication::{FailoverBlocker, VolumeGroup};
 use crate::state::State;
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::{Liveness, Task, TaskPhase, Workload};
@@ -68,13 +69,35 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
     let needs = Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
     if let Some(home) = needs.home.as_ref().filter(|home| is_lost(state, &home.node)) {
         let volume = home.volume.as_ref().map(|volume| format!(": volume {volume} is there"));
-        return Some(format!("waits for {}, which is lost{}", home.node, volume.unwrap_or_default()));
+        let failover = why_no_failover(state, task).unwrap_or_default();
+        return Some(format!(
+            "waits for {}, which is lost{}{failover}",
+            home.node,
+            volume.unwrap_or_default()
+        ));
     }
     let ranking = Ranking::new(&Room::new(state), &workload.name, needs.clone());
     (ranking.tally().fits() == 0).then(|| match way_to_room(state, &needs, ranking.tally()) {
         Some(way) => format!("{}; {way}", no_node(&ranking)),
         None => no_node(&ranking),
     })
+}
+
+/// Why a task with replicated volumes doesn't fail over, and what the user can do.
+fn why_no_failover(state: &State, task: &Task) -> Option<String> {
+    let group = VolumeGroup::of_slot(state, &task.id)
+        .filter(|group| group.policy().is_some() || group.has_replicas())?;
+    let blocker = group.failover().err()?;
+    let remedy = match blocker {
+        FailoverBlocker::TooFarBehind { .. } => {
+            format!("; `clusterctl volume failover {}` accepts that loss", task.id)
+        }
+        FailoverBlocker::NoCompleteReplica => {
+            "; `clusterctl get volumes` lists older data, if there is any".into()
+        }
+        FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
+    };
+    Some(format!(", and {blocker}{remedy}"))
 }
 
 fn is_lost(state: &State, node: &NodeName) -> bool {

@@ -135,18 +135,18 @@ impl Usage {
         }
     }
 
-    /// A volume takes all of its size, although it is smaller as long as it isn't full. So does its second copy.
+    /// A volume takes its reservation, however full it is. So does each of its replicas.
     pub(super) fn count_volume(&mut self, volume: &Volume) {
         for node in places(volume) {
             let entry = self.nodes.entry(node.clone()).or_default();
-            entry.taken.amounts = entry.taken.amounts.plus(disk(volume.size_bytes));
+            entry.taken.amounts = entry.taken.amounts.plus(disk(volume.reserved_bytes));
         }
     }
 
     pub(super) fn drop_volume(&mut self, volume: &Volume) {
         for node in places(volume) {
             if let Some(entry) = self.nodes.get_mut(node) {
-                entry.taken.amounts = entry.taken.amounts.minus(disk(volume.size_bytes));
+                entry.taken.amounts = entry.taken.amounts.minus(disk(volume.reserved_bytes));
             }
             self.tidy(Some(node));
         }
@@ -164,7 +164,7 @@ impl Usage {
 
 /// The nodes that have a volume or its second copy.
 fn places(volume: &Volume) -> impl Iterator<Item = &NodeName> {
-    [&volume.node].into_iter().chain(volume.copy.as_ref().map(|copy| &copy.node))
+    [&volume.node].into_iter().chain(volume.replicas().map(|replica| &replica.node))
 }
 
 /// So many bytes of the disk, and nothing else.
@@ -180,7 +180,7 @@ fn has_ended(task: &Task) -> bool {
 /// What a task takes of a node to which it moves: its volumes go along.
 pub(super) fn needs_of(tables: &Tables, id: &TaskId) -> Amounts {
     let Some(task) = tables.tasks.get(id) else { return Amounts::default() };
-    let volumes = tables.carried_volumes(id).map(|volume| volume.size_bytes).sum();
+    let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
     needs_of_revision(tables, task).plus(disk(volumes))
 }
 

@@ -94,7 +94,11 @@ impl State {
         // The spec of a checkpoint has pins. They hold for the first revision only.
         workload.spec.template = workload.spec.template.without_pins();
         let network = workload.spec.network();
+        let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload);
+        if old.as_ref().and_then(|old| old.spec.template.replication()) != replication {
+            self.concern_volumes_of(&name);
+        }
         if old.is_none_or(|old| old.spec.network() != network) {
             let nodes: Vec<NodeName> = self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
             self.concerned.nodes.extend(nodes);
@@ -136,6 +140,7 @@ impl State {
             self.tables.service_addresses.leave(name.as_str(), ip);
         }
         self.tables.templates.remove(name);
+        self.concern_volumes_of(name);
         self.progress.recount(&self.tables, name);
         self.concern_keepers_of_former_images();
         self.changes.push(Change::Workload(name.clone()));
@@ -334,6 +339,8 @@ impl State {
     fn uncount_volume(&mut self, id: &VolumeId) {
         if let Some(old) = self.tables.volumes.records().get(id) {
             self.usage.drop_volume(old);
+            self.concerned.nodes.insert(old.node.clone());
+            self.concerned.nodes.extend(old.copy.iter().map(|copy| copy.node.clone()));
         }
     }
 
@@ -354,6 +361,13 @@ impl State {
 
     pub(crate) fn forget_discarded_volumes(&mut self, node: &NodeName) {
         self.tables.volumes.forget_node(node);
+    }
+
+    /// The nodes that have a workload's volumes are told how often to replicate them.
+    fn concern_volumes_of(&mut self, workload: &WorkloadName) {
+        let theirs =
+            self.tables.volumes.records().values().filter(|volume| volume.id.task.workload == *workload);
+        self.concerned.nodes.extend(theirs.map(|volume| volume.node.clone()));
     }
 
     /// Nodes that send second copies to another one are told its address.

@@ -246,7 +246,7 @@ fn spec(workload: u8, replicas: u32, memory_mib: u64, never: bool, wait: bool) -
         "mayBeMissing": if never { serde_json::json!(1) } else { serde_json::Value::Null },
         "template": {"containers": [{
             "name": "main", "image": "redis:7",
-            "volumes": if never || wait { serde_json::json!([{"name": "data", "mountPath": "/data"}]) } else { serde_json::json!([]) },
+            "volumes": if never || wait { serde_json::json!([{"name": "data", "mountPath": "/data", "copies": 1 + memory_mib % 2}]) } else { serde_json::json!([]) },
             "resources": {"requests": {"memory": format!("{memory_mib}Mi")}},
         }]},
         "migration": {"mode": if never { "never" } else { "auto" }},
@@ -281,6 +281,7 @@ fn said(
         all_checkpoints,
         discarded_volumes,
         copies,
+        disk_pressure: None,
     }
 }
 

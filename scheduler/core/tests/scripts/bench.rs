@@ -2,8 +2,8 @@
 
 use crate::{secrets, show};
 use dray_model::assignment::{
-    CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskAssignment, TaskReport,
-    VolumeDuty,
+    CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, ReplicationOutcome,
+    TaskAssignment, TaskReport, VolumeDuty,
 };
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin};
 use dray_model::ids::NodeName;
@@ -89,7 +89,9 @@ impl Bench {
     /// checkpoint TASK [NAME]             [base= running=no]
     /// uncheckpoint|restore NAME          [as=WORKLOAD]
     /// taken|held NODE NAME DIGEST, dropped NODE NAME, failed NODE NAME WHY, keeps NODE (nothing at all)
-    /// copied NODE DIRECTORY              its second copy of a volume is a newer state now
+    /// copied NODE VOLUME                 its second copy of a volume is a newer state now [idle=GENERATION]
+    /// replicate NODE, stall NODE WHY     it stores a snapshot of all that is sent to it; it fails to send any
+    /// failover TASK, relocate VOLUME NODE, disk NODE full|free       [apply NAME volume=PATH,PATH max-lag=SECONDS reserve=]
     /// bring NODE NAME DIGEST LIKE        an import of a file of what LIKE is of [criu=]
     /// run NODE...                        each says that it did what it was told
     /// plan, step, settle                 look; do it once; do it until nothing is left
@@ -167,11 +169,7 @@ impl Bench {
                 volumes: words.key("volumes").is_some(),
             },
             "unvolume" => Op::DeleteVolume { id: words.at(1).parse().unwrap() },
-            "deposit" => {
-                let id: dray_model::VolumeId = words.at(2).parse().unwrap();
-                let dir = dray_model::VolumeDir::new(&id, self.now_ms, dray_model::Epoch(0));
-                Op::ImportVolume { id, node: name(words.at(1)), dir, size_bytes: 1 << 30 }
-            }
+            "deposit" => self.deposit(words),
             "attach" => {
                 Op::AttachVolume { id: words.at(1).parse().unwrap(), to: words.at(2).parse().unwrap() }
             }
@@ -216,8 +214,19 @@ impl Bench {
         }
     }
 
+    fn deposit(&self, words: &Words<'_>) -> Op {
+        let volume = |name: &&str| {
+            let id = name.parse().unwrap();
+            let dir = dray_model::VolumeDir::new(&id, self.now_ms, dray_model::Epoch(0));
+            scheduler_core::command::ImportedVolume { id, dir, size_bytes: 1 << 30 }
+        };
+        Op::ImportVolume { node: name(words.at(1)), volumes: words.plain[2..].iter().map(volume).collect() }
+    }
+
     fn rare_op(&self, words: &Words<'_>) -> Op {
         match words.at(0) {
+            "failover" => Op::ForceFailover { task: words.at(1).parse().unwrap() },
+            "relocate" => Op::MoveVolume { id: words.at(1).parse().unwrap(), node: name(words.at(2)) },
             "bring" => self.bring(words),
             "enter" => Op::NoteAccess {
                 object: format!("task/{}", words.at(1)),
@@ -338,15 +347,12 @@ impl Bench {
                 removed: words.at(0) == "lacks",
             }),
             "taken" | "held" | "dropped" | "failed" => checkpoints.push(self.news(words)),
-            "keeps" | "copied" => {}
+            "keeps" | "copied" | "replicate" | "stall" | "disk" => {}
             other => panic!("no such command: {other}"),
         }
         let all_checkpoints = words.at(0) == "keeps";
         let discarded_volumes = vec![];
-        let mut copies = vec![];
-        if words.at(0) == "copied" {
-            copies.push(CopyReport { dir: words.at(2).parse().unwrap(), at_ms: self.now_ms });
-        }
+        let copies = self.replica_reports(words);
         Op::Report {
             node,
             session,
@@ -357,7 +363,31 @@ impl Bench {
             all_checkpoints,
             discarded_volumes,
             copies,
+            disk_pressure: (words.at(0) == "disk").then(|| words.at(2) == "full"),
         }
+    }
+
+    fn replica_reports(&self, words: &Words<'_>) -> Vec<CopyReport> {
+        let stored = |idle_generation| ReplicationOutcome::Stored { at_ms: self.now_ms, idle_generation };
+        if words.at(0) == "copied" {
+            let generation = words.key("idle").map(|number| number.parse().unwrap());
+            let dir = self.state.volume(&words.at(2).parse().unwrap()).unwrap().copy.clone().unwrap().dir;
+            return vec![CopyReport { dir, outcome: stored(generation) }];
+        }
+        let here = name(words.at(1));
+        let duties = self.state.nodes().keys().flat_map(|from| {
+            assignment(&self.state, from).volumes.into_values().map(move |duty| (from, duty))
+        });
+        let report = |(from, duty): (&NodeName, VolumeDuty)| {
+            let VolumeDuty::Send { node, copy, generation, idle, .. } = duty else { return None };
+            let outcome = match words.at(0) {
+                "replicate" if node == here => stored(idle.then_some(generation)),
+                "stall" if *from == here => ReplicationOutcome::Failed { reason: words.rest(2) },
+                _ => return None,
+            };
+            Some(CopyReport { dir: copy, outcome })
+        };
+        duties.filter_map(report).collect()
     }
 
     fn task_report(&self, words: &Words<'_>) -> TaskReport {
@@ -425,6 +455,7 @@ impl Bench {
             all_checkpoints,
             discarded_volumes,
             copies,
+            disk_pressure: None,
         };
         show::result(&self.apply(None, op))
     }
@@ -495,17 +526,25 @@ fn manifest(words: &Words<'_>) -> Op {
     Op::ApplyWorkload { name: words.at(1).parse().unwrap(), labels: Labels::new(), spec, etag: None }
 }
 
+/// The first volume is called `data`, the others like their paths.
+fn volumes(words: &Words<'_>) -> Vec<serde_json::Value> {
+    let copies: u32 = words.key("copies").unwrap_or("1").parse().unwrap();
+    let max_lag = words.key("max-lag").map(|seconds| format!("{seconds}s"));
+    let volume = |(at, path): (usize, &str)| {
+        serde_json::json!({
+            "name": if at == 0 { "data" } else { &path[1..] }, "mountPath": path, "copies": copies, "maxLag": max_lag,
+            "size": words.key("size").unwrap_or("10Gi"), "reserve": words.key("reserve"),
+        })
+    };
+    words.key("volume").into_iter().flat_map(|paths| paths.split(',')).enumerate().map(volume).collect()
+}
+
 fn spec(words: &Words<'_>) -> WorkloadSpec {
     let replicas: u32 = words.key("replicas").unwrap_or("1").parse().unwrap();
     let requests = match words.key("memory") {
         Some(memory) => serde_json::json!({"memory": memory}),
         None => serde_json::json!({}),
     };
-    let volumes = words.key("volume").into_iter();
-    let size = words.key("size").unwrap_or("10Gi");
-    let copies: u32 = words.key("copies").unwrap_or("1").parse().unwrap();
-    let volumes = volumes
-        .map(|path| serde_json::json!({"name": "data", "mountPath": path, "size": size, "copies": copies}));
     let ends = matches!(words.key("kind"), Some("job" | "cron"));
     let number = |key: &str| words.key(key).map_or(1, |text| text.parse::<u32>().unwrap());
     let job = ends.then(|| {
@@ -532,7 +571,7 @@ fn spec(words: &Words<'_>) -> WorkloadSpec {
                     .into_iter().collect::<Vec<_>>(),
                 "files": secrets::files(words),
                 "resources": {"requests": requests},
-                "volumes": volumes.collect::<Vec<_>>(),
+                "volumes": volumes(words),
                 "ports": words.key("publish").map(|port| serde_json::json!({"port": 80, "publish": port.parse::<u16>().unwrap()}))
                     .into_iter().collect::<Vec<_>>(),
             }],

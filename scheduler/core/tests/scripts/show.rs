@@ -79,6 +79,8 @@ fn op(op: &Op) -> String {
         Op::DeleteWorkload { name, .. } => format!("delete workload {name}"),
         Op::CopyVolume { id, node } => format!("copy {id} to {node}"),
         Op::EndCopy { id } => format!("end the copy of {id}"),
+        Op::NoteReplicationError { id, .. } => format!("warn about the replica of {id}"),
+        Op::PromoteReplica { id } => format!("promote the replica of {id}"),
         Op::TakeOver { task } => format!("{task} takes its copies over"),
         Op::SettleDrain { node, blocked } => {
             format!("settle the drain of {node} with {} left", blocked.len())
@@ -153,7 +155,8 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
     let checkpoints = assignment.checkpoints.values().map(duty);
     let volumes = assignment.volumes.iter().map(|(dir, duty)| match duty {
         VolumeDuty::Discard => format!("discard {dir}"),
-        VolumeDuty::Send { node: _, to, copy, every_ms } => {
+        VolumeDuty::Send { to, copy, idle: true, .. } => format!("send {dir} to {to} as {copy} once"),
+        VolumeDuty::Send { to, copy, every_ms, .. } => {
             format!("send {dir} to {to} as {copy} every {every_ms} ms")
         }
         VolumeDuty::Keep { from, .. } => format!("keep {dir} from {from}"),
@@ -163,11 +166,13 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
 
 pub(crate) fn volume(v: &Volume) -> String {
     let used = if v.used { "used" } else { "new" };
-    let copy = v.copy.as_ref().map(|copy| {
+    let replica = |kind: &str, copy: &dray_model::VolumeCopy| {
         let at = copy.at_ms.map_or("empty".into(), |at_ms| format!("of {at_ms}"));
-        format!(", copy on {} ({at}) in {}", copy.node, copy.dir)
-    });
-    let copy = copy.unwrap_or_default();
+        format!(", {kind} on {} ({}) in {}", copy.node, if copy.in_sync { "in sync" } else { &at }, copy.dir)
+    };
+    let retired = v.retired_replica.iter().map(|copy| replica("retired replica", copy));
+    let error = v.replication_error.iter().map(|error| format!("; {error}"));
+    let copy: String = v.copy.iter().map(|copy| replica("copy", copy)).chain(retired).chain(error).collect();
     format!("{} {} {} {used}, in {}{copy}", v.id, v.node, MemoryBytes(v.size_bytes), v.dir)
 }
 

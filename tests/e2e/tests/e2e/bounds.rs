@@ -34,7 +34,11 @@ fn a_node_keeps_room_for_itself() -> Result<()> {
             "-c",
             "dd if=/dev/urandom of=/file bs=1024 count=2048",
         ])?;
-        cluster.configure(&home, "[limits]\ndisk_reserve = \"127Mi\"\ncontainer_files = \"1Mi\"\n")?;
+        // Too little is free beyond the reserve for the file. With none, the scheduler would refuse the node for disk pressure.
+        let disk = rustix::fs::statvfs(cluster.data_dir(&home)?)?;
+        let reserve_kib = disk.f_bavail * disk.f_frsize / 1024 - 1024;
+        let limits = format!("[limits]\ndisk_reserve = \"{reserve_kib}Ki\"\ncontainer_files = \"1Mi\"\n");
+        cluster.configure(&home, &limits)?;
         wait::settled("the move to be refused", SOON, || {
             let said = format!("{:?}", cluster.moved("calm-0", &home));
             ensure!(said.contains("of disk") && said.contains("disk_reserve"), "{said}");

@@ -3,14 +3,22 @@
 use super::{FromNode, Node, Peer, name, number_of_address};
 use crate::fabric::Fabric;
 use dray_model::VolumeDir;
-use dray_model::assignment::{CopyReport, TaskAssignment, VolumeDuty};
+use dray_model::assignment::{CopyReport, ReplicationOutcome, TaskAssignment, VolumeDuty};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What is in a volume: how often a container was started with it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Written(pub u64);
+
+/// One volume in a snapshot.
+#[derive(Debug, Clone)]
+pub struct SnapshotPart {
+    replica: VolumeDir,
+    written: Written,
+    idle_generation: Option<u64>,
+}
 
 impl Node {
     /// A container starts, and writes to its volume. Says whether it finds what must be there.
@@ -23,6 +31,9 @@ impl Node {
             None => return true,
         };
         written.0 += 1;
+        // All volumes of a task get the same, so that a difference shows that they are of different moments.
+        let written = *written;
+        self.volumes.extend(task.volumes.iter().map(|volume| (volume.dir.clone(), written)));
         true
     }
 
@@ -36,8 +47,8 @@ impl Node {
     pub(super) fn bring(&mut self, id: &InstanceId, written: Option<Written>) {
         let mut incoming =
             self.page.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
-        let dir = incoming.next().and_then(|m| m.task.volumes.first()).map(|volume| volume.dir.clone());
-        self.volumes.extend(dir.zip(written));
+        let dirs = incoming.next().into_iter().flat_map(|m| &m.task.volumes).map(|volume| volume.dir.clone());
+        self.volumes.extend(dirs.filter_map(|dir| Some((dir, written?))));
     }
 
     /// Removes the volumes that the log gives up, unless something here may still use them.
@@ -59,23 +70,40 @@ impl Node {
         orders.filter(|dir| !is_used(dir)).cloned().collect()
     }
 
-    /// Sends what is in its volumes to the nodes that keep second copies.
+    /// Sends a snapshot of each consistency group to the node that keeps its replica.
     pub(super) fn send_copies(&self, fabric: &mut Fabric) {
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (dir, duty) in &self.page.volumes {
-            if let (VolumeDuty::Send { to, copy, .. }, Some(written)) = (duty, self.volumes.get(dir))
-                && let Some(to) = number_of_address(to)
-            {
-                self.tell(to, Peer::Copy { dir: copy.clone(), written: *written }, fabric);
+            if let VolumeDuty::Send { to, copy, group, generation, idle, .. } = duty {
+                let part = self.volumes.get(dir).map(|written| SnapshotPart {
+                    replica: copy.clone(),
+                    written: *written,
+                    idle_generation: idle.then_some(*generation),
+                });
+                groups.entry((group, number_of_address(to))).or_default().push(part);
+            }
+        }
+        for ((_, to), parts) in groups {
+            if let (Some(to), Some(parts)) = (to, parts.into_iter().collect()) {
+                self.tell(to, Peer::Copy { at_ms: fabric.now_ms, parts }, fabric);
             }
         }
     }
 
-    /// Takes a new state of a second copy, and says that it has it.
-    pub(super) fn take_copy(&mut self, from: u64, dir: &VolumeDir, written: Written, fabric: &mut Fabric) {
-        let keeps = matches!(self.page.volumes.get(dir), Some(VolumeDuty::Keep { from: source, .. }) if *source == name(from));
-        if keeps && self.up {
-            self.volumes.insert(dir.clone(), written);
-            let copies = vec![CopyReport { dir: dir.clone(), at_ms: fabric.now_ms }];
+    /// Commits a snapshot, and says so. A real connection keeps the order of snapshots; here an overtaken one is dropped.
+    pub(super) fn take_copy(&mut self, from: u64, at_ms: u64, parts: Vec<SnapshotPart>, fabric: &mut Fabric) {
+        let keeps = |part: &SnapshotPart| {
+            let duty = self.page.volumes.get(&part.replica);
+            let is_newer = self.volumes.get(&part.replica).is_none_or(|written| *written <= part.written);
+            is_newer && matches!(duty, Some(VolumeDuty::Keep { from: source, .. }) if *source == name(from))
+        };
+        if self.up && parts.iter().all(keeps) {
+            self.volumes.extend(parts.iter().map(|part| (part.replica.clone(), part.written)));
+            let stored = |SnapshotPart { replica, idle_generation, .. }| CopyReport {
+                dir: replica,
+                outcome: ReplicationOutcome::Stored { at_ms, idle_generation },
+            };
+            let copies = parts.into_iter().map(stored).collect();
             let (tasks, migrations, checkpoints) = (vec![], vec![], vec![]);
             let (all_checkpoints, discarded_volumes) = (false, vec![]);
             let report = FromNode::Report {

@@ -67,6 +67,7 @@ impl Scheduler {
                     all_checkpoints,
                     discarded_volumes,
                     copies,
+                    disk_pressure: None,
                 };
                 self.report((id, node), report, fabric);
             }

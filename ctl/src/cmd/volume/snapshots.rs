@@ -1,0 +1,266 @@
+//! Decisions about backups: which volumes are saved together, when the next backup is due, which have expired, and which one a
+//! restore means. All of it follows from the repository's list of snapshots, so a restart of the command forgets nothing.
+
+use crate::error::Usage;
+use crate::output::text::rfc3339;
+use dray_proto::v1::Volume;
+use serde::{Deserialize, Deserializer};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const VOLUME_TAG: &str = "volume=";
+const TASK_TAG: &str = "task=";
+/// Tells volumes from others that have had the same names, also in other clusters.
+const LINEAGE_TAG: &str = "made=";
+
+/// Volumes that are saved as one snapshot: all of a task, or one that was left behind.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct BackupGroup {
+    /// What to export: the task, or the volume.
+    pub(super) name: String,
+    pub(super) volumes: Vec<Volume>,
+}
+
+/// A backup, as `restic snapshots --json` lists it.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Snapshot {
+    pub(super) id: String,
+    pub(super) short_id: String,
+    #[serde(rename = "time", deserialize_with = "unix_ms")]
+    pub(super) time_ms: u64,
+    pub(super) paths: Vec<String>,
+    #[serde(default)]
+    tags: Vec<String>,
+}
+
+/// Which backups of a group stay. One that either rule keeps is kept; without rules, all are.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Retention {
+    pub(super) last: Option<u32>,
+    pub(super) within: Option<Duration>,
+}
+
+impl BackupGroup {
+    /// The groups that have these volumes or tasks. Without names: those of all tasks.
+    pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<Usage>) {
+        let mut groups: BTreeMap<&str, Vec<Volume>> = BTreeMap::new();
+        for volume in all {
+            let task =
+                volume.name.split_once('/').filter(|(_, name)| !name.contains('.')).map(|(task, _)| task);
+            groups.entry(task.unwrap_or(&volume.name)).or_default().push(volume.clone());
+        }
+        let groups = groups.into_iter().map(|(name, volumes)| BackupGroup { name: name.into(), volumes });
+        let is_wanted = |group: &BackupGroup| match names {
+            [] => !group.name.contains('/'),
+            names => names.iter().any(|name| group.has(name)),
+        };
+        let groups: Vec<_> = groups.filter(is_wanted).collect();
+        let unknown = names.iter().filter(|name| !groups.iter().any(|group| group.has(name)));
+        let unknown = unknown
+            .map(|name| Usage(format!("there is no volume {name}; `clusterctl get volumes` lists them")))
+            .collect();
+        (groups, unknown)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.name == name || self.volumes.iter().any(|volume| volume.name == name)
+    }
+
+    /// The tags of the group's backups.
+    pub(super) fn tags(&self) -> Vec<String> {
+        let made: Vec<String> = self.volumes.iter().map(|volume| volume.created_ms.to_string()).collect();
+        let volumes = self.volumes.iter().map(|volume| tag_for(&volume.name));
+        let task = (!self.name.contains('/')).then(|| tag_for(&self.name));
+        volumes.chain(task).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
+    }
+
+    /// The backups of exactly these volumes, the newest first. Those of earlier volumes with the same names aren't among them.
+    fn history<'a>(&self, snapshots: &'a [Snapshot]) -> Vec<&'a Snapshot> {
+        let tags = self.tags();
+        let mut own: Vec<_> =
+            snapshots.iter().filter(|one| tags.iter().all(|tag| one.tags.contains(tag))).collect();
+        own.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.time_ms));
+        own
+    }
+
+    /// How long until the next backup. Zero: it is due. A backup from the future, by a wrong clock, doesn't count.
+    pub(super) fn due_in(&self, snapshots: &[Snapshot], every: Duration, now_ms: u64) -> Duration {
+        let age_ms =
+            self.history(snapshots).into_iter().find_map(|snapshot| now_ms.checked_sub(snapshot.time_ms));
+        age_ms.map_or(Duration::ZERO, |age_ms| every.saturating_sub(Duration::from_millis(age_ms)))
+    }
+
+    /// The backups that may be deleted. The newest never is.
+    pub(super) fn expired<'a>(
+        &self,
+        snapshots: &'a [Snapshot],
+        keep: Retention,
+        now_ms: u64,
+    ) -> Vec<&'a Snapshot> {
+        if keep.last.is_none() && keep.within.is_none() {
+            return Vec::new();
+        }
+        let is_old = |snapshot: &&Snapshot| {
+            keep.within
+                .is_none_or(|within| Duration::from_millis(now_ms.saturating_sub(snapshot.time_ms)) > within)
+        };
+        let last = usize::try_from(keep.last.unwrap_or(1)).unwrap_or(usize::MAX);
+        self.history(snapshots).into_iter().skip(last).filter(is_old).collect()
+    }
+}
+
+impl Snapshot {
+    /// The names of the volumes in it.
+    pub(super) fn volumes(&self) -> Vec<&str> {
+        self.tags.iter().filter_map(|tag| tag.strip_prefix(VOLUME_TAG)).collect()
+    }
+
+    fn lineage(&self) -> &str {
+        self.tags.iter().find_map(|tag| tag.strip_prefix(LINEAGE_TAG)).unwrap_or_default()
+    }
+
+    /// Its id, its time and its contents, for people.
+    pub(super) fn describe(&self) -> String {
+        let created = self.lineage().split('+').filter_map(|ms| ms.parse().ok()).max().map(rfc3339);
+        let (volumes, created) = (self.volumes().join(", "), created.unwrap_or_default());
+        format!("{} of {}: {volumes} (created {created})", self.short_id, rfc3339(self.time_ms))
+    }
+}
+
+/// The backup of a volume or task that the user means: the one with this id, or the latest. If several volumes have had the name,
+/// the user must choose: after a lost node, the latest is that of the new, empty volume.
+pub(super) fn choose<'a>(
+    name: &str,
+    id: Option<&str>,
+    snapshots: &'a [Snapshot],
+) -> Result<&'a Snapshot, Usage> {
+    let tag = tag_for(name);
+    let mut found: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
+    found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
+    found.sort_by_key(|snapshot| snapshot.time_ms);
+    let key = |snapshot: &'a Snapshot| if id.is_some() { snapshot.id.as_str() } else { snapshot.lineage() };
+    let latest: BTreeMap<&str, &Snapshot> =
+        found.into_iter().map(|snapshot| (key(snapshot), snapshot)).collect();
+    match latest.into_values().collect::<Vec<_>>()[..] {
+        [] => {
+            let id = id.map(|id| format!(" {id}")).unwrap_or_default();
+            Err(Usage(format!("there is no backup{id} of {name} in this repository")))
+        }
+        [only] => Ok(only),
+        ref several => {
+            let list: Vec<String> =
+                several.iter().map(|snapshot| format!("  {}", snapshot.describe())).collect();
+            let why = if id.is_some() {
+                "backups begin with this id"
+            } else {
+                "volumes have had this name; these are their latest backups"
+            };
+            Err(Usage(format!(
+                "choose a backup of {name} with --snapshot, because several {why}:\n{}",
+                list.join("\n")
+            )))
+        }
+    }
+}
+
+fn tag_for(name: &str) -> String {
+    format!("{}{name}", if name.contains('/') { VOLUME_TAG } else { TASK_TAG })
+}
+
+fn unix_ms<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    let time = chrono::DateTime::parse_from_rfc3339(&String::deserialize(from)?)
+        .map_err(serde::de::Error::custom)?;
+    Ok(u64::try_from(time.timestamp_millis()).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn volume(name: &str, created_ms: u64) -> Volume {
+        Volume { name: name.into(), created_ms, ..Default::default() }
+    }
+
+    fn group(created_ms: u64) -> BackupGroup {
+        BackupGroup {
+            name: "db-0".into(),
+            volumes: vec![volume("db-0/data", created_ms), volume("db-0/wal", created_ms)],
+        }
+    }
+
+    fn snapshot(id: &str, created_ms: u64, hour: u64) -> Snapshot {
+        Snapshot {
+            id: id.into(),
+            short_id: id.into(),
+            time_ms: hour * HOUR_MS,
+            paths: vec![],
+            tags: group(created_ms).tags(),
+        }
+    }
+
+    fn hours(count: u64) -> Duration {
+        Duration::from_millis(count * HOUR_MS)
+    }
+
+    #[test]
+    fn a_volume_is_saved_with_the_others_of_its_task() {
+        let all = ["db-0/data", "db-0/data.1", "db-0/wal", "web-0/files"].map(|name| volume(name, 1));
+        let select = |names: &[&str]| {
+            let (groups, unknown) =
+                BackupGroup::select(&all, &names.iter().map(|name| (*name).into()).collect::<Vec<_>>());
+            let groups: Vec<_> =
+                groups.iter().map(|group| format!("{}:{}", group.name, group.volumes.len())).collect();
+            (groups.join(" "), unknown.len())
+        };
+        assert_eq!(select(&[]), ("db-0:2 web-0:1".into(), 0));
+        assert_eq!(select(&["db-0/wal", "db-0"]), ("db-0:2".into(), 0));
+        assert_eq!(select(&["db-0/data.1", "db-1/data"]), ("db-0/data.1:1".into(), 1));
+    }
+
+    #[test]
+    fn a_restart_makes_no_backup_before_it_is_due() {
+        let snapshots = [snapshot("a", 1, 10), snapshot("b", 1, 16), snapshot("future", 1, 900)];
+        let due_in = |created_ms, hour| group(created_ms).due_in(&snapshots, hours(6), hour * HOUR_MS);
+        assert_eq!(
+            [due_in(1, 17), due_in(1, 22), due_in(1, 99), due_in(2, 17)],
+            [hours(5), hours(0), hours(0), hours(0)]
+        );
+    }
+
+    #[test]
+    fn backups_expire_by_age_and_count_within_their_own_lineage() {
+        let snapshots =
+            [snapshot("lost", 0, 0), snapshot("a", 1, 1), snapshot("b", 1, 8), snapshot("c", 1, 9)];
+        let expired = |last, within: Option<u64>, hour| {
+            let found =
+                group(1).expired(&snapshots, Retention { last, within: within.map(hours) }, hour * HOUR_MS);
+            found.iter().map(|snapshot| snapshot.id.as_str()).collect::<String>()
+        };
+        assert_eq!(expired(None, None, 10), "");
+        assert_eq!(expired(Some(1), None, 10), "ba");
+        assert_eq!(expired(None, Some(5), 10), "a");
+        assert_eq!(expired(Some(1), Some(20), 10), "");
+        assert_eq!(expired(Some(2), Some(5), 999), "a");
+        assert_eq!(expired(None, Some(5), 999), "ba");
+    }
+
+    #[test]
+    fn a_restore_asks_when_several_volumes_had_the_name() {
+        let snapshots = [snapshot("b1", 1, 2), snapshot("a1", 1, 1), snapshot("empty", 2, 3)];
+        let chosen = |name, id, count: usize| {
+            choose(name, id, &snapshots[..count]).map(|one| one.id.as_str()).map_err(|e| e.0)
+        };
+        assert_eq!(
+            [chosen("db-0/data", None, 2), chosen("db-0", None, 2), chosen("db-0", Some("a"), 3)],
+            [Ok("b1"), Ok("b1"), Ok("a1")]
+        );
+        let asked = chosen("db-0/data", None, 3).unwrap_err();
+        assert!(
+            asked.contains("b1 of 1970-01-01T02:00") && asked.contains("empty of") && !asked.contains("a1"),
+            "{asked}"
+        );
+        assert!(chosen("db-1/data", None, 3).unwrap_err().contains("no backup"));
+    }
+}

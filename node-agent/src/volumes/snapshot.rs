@@ -1,0 +1,248 @@
+//! Snapshots of a consistency group: all of its volumes as they are at one moment, while the task runs. Replicas, exports and backups
+//! are made of them.
+//!
+//! ```text
+//! pre-copy rounds, each at most half of the one before -> freeze all -> spool the rest -> thaw all -> send the spool
+//! ```
+//!
+//! The task can't write while its volumes are frozen, so nothing waits for the reader then: the rest goes to a spool, which moves from
+//! memory to a temporary file when it becomes large. However slow the reader is, a snapshot takes at most [`SPOOL_MEMORY_BYTES`] of
+//! memory for that, and is at most about four times as long as the volumes.
+//!
+//! The format (little-endian): any number of rounds (`container_volume`), each after its volume's index as 4 bytes; then
+//! [`END`], and the snapshot's time in Unix milliseconds as 8 bytes.
+
+use crate::clock::unix_ms;
+use anyhow::{Context as _, Result, ensure};
+use container_image::Reserve;
+use container_volume::{self as volume, Frozen, Source};
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::SystemTime;
+use tempfile::SpooledTempFile;
+
+/// Pre-copy ends when no more than this is left.
+const REST_BYTES: u64 = 16 << 20;
+/// How much of the rest is kept in memory.
+const SPOOL_MEMORY_BYTES: usize = 32 << 20;
+/// Stands in place of an index after the last round.
+const END: u32 = u32::MAX;
+
+/// Takes snapshots of some volumes. Each snapshot after the first has only what has changed.
+pub(super) struct Snapshotter {
+    members: Vec<Member>,
+    /// The disk for a large spool.
+    disk: Reserve,
+}
+
+/// One volume of a group, and what the receiver already has of it.
+pub(super) struct SnapshotInput {
+    pub(super) image: PathBuf,
+    /// Where the volume is mounted while a task uses it.
+    pub(super) files: PathBuf,
+    /// From `SecondCopy::begin`; empty for a full snapshot.
+    pub(super) sums: Vec<u64>,
+    /// Tracks the volume's writes. `None` if the volume isn't mounted.
+    pub(super) source: Option<Box<Source>>,
+}
+
+enum Member {
+    Mounted {
+        source: Box<Source>,
+        input: SnapshotInput,
+        size_bytes: u64,
+    },
+    /// Nothing tracks its writes, so it must stay untouched, and is good for one snapshot only.
+    AtRest {
+        input: SnapshotInput,
+        modified: SystemTime,
+    },
+}
+
+impl Snapshotter {
+    pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &Reserve) -> Result<Snapshotter> {
+        let members = inputs.into_iter().map(Member::open).collect::<Result<_>>()?;
+        Ok(Snapshotter { members, disk: disk.clone() })
+    }
+
+    /// Whether [`Snapshotter::send`] may be called again. A volume that has grown may have been unmounted for that, untracked.
+    pub(super) fn is_incremental(&self) -> bool {
+        self.members.iter().all(|member| match member {
+            Member::Mounted { input, size_bytes, .. } => {
+                input.image.metadata().is_ok_and(|image| image.len() == *size_bytes)
+            }
+            Member::AtRest { .. } => false,
+        })
+    }
+
+    /// Writes one snapshot. After an error, this value is of no use.
+    pub(super) fn send(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+        for (index, member) in (0_u32..).zip(&self.members) {
+            if let Member::AtRest { input, .. } = member {
+                out.write_all(&index.to_le_bytes())?;
+                volume::send_at_rest(&input.image, &input.sums, out)?;
+            }
+        }
+        self.precopy(out, is_wanted)?;
+        ensure!(is_wanted(), "no longer wanted");
+        let (mut rest, at_ms) = self.spool_rest()?;
+        self.members.iter().try_for_each(Member::check_untouched)?;
+        rest.rewind()?;
+        io::copy(&mut rest, out)?;
+        out.write_all(&END.to_le_bytes())?;
+        out.write_all(&at_ms.to_le_bytes())?;
+        Ok(out.flush()?)
+    }
+
+    /// Sends rounds while the task writes, as long as they converge.
+    fn precopy(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+        let mut limit_bytes = u64::MAX;
+        loop {
+            let pending = self.mounted().map(|(_, source, _)| source.pending()).sum::<Result<u64, _>>()?;
+            if pending <= REST_BYTES || pending > limit_bytes || !is_wanted() {
+                return Ok(());
+            }
+            let mut sent_bytes = 0;
+            for (index, source, _) in self.mounted() {
+                out.write_all(&index.to_le_bytes())?;
+                sent_bytes += source.send_while(out, is_wanted)?.data_bytes;
+            }
+            limit_bytes = if sent_bytes > limit_bytes { 0 } else { sent_bytes / 2 };
+        }
+    }
+
+    /// Freezes all volumes, and reads what is left. Returns that, and the snapshot's time.
+    ///
+    /// The volumes are frozen one after the other. That is still one moment: a write to a frozen volume doesn't return, so nothing
+    /// that depends on it can reach another volume.
+    fn spool_rest(&mut self) -> Result<(SpooledTempFile, u64)> {
+        let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
+        let disk = self.disk.clone();
+        let mut spool = Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
+        // Declared first, so that it is dropped after the thaw.
+        let _guard =
+            ThawGuard::start(&dirs).context("start the process that thaws volumes if the agent dies")?;
+        let frozen = dirs.iter().map(|dir| volume::freeze(dir)).collect::<Result<Vec<Frozen>, _>>()?;
+        let at_ms = unix_ms();
+        for ((index, source, _), frozen) in self.mounted().zip(&frozen) {
+            spool.write_all(&index.to_le_bytes())?;
+            source.send_rest(&mut spool, frozen)?;
+        }
+        ensure!(frozen.iter().all(Frozen::has_held), "a volume was unmounted during the snapshot");
+        Ok((spool.file, at_ms))
+    }
+
+    fn mounted(&mut self) -> impl Iterator<Item = (u32, &mut Source, &PathBuf)> {
+        (0..).zip(&mut self.members).filter_map(|(index, member)| match member {
+            Member::Mounted { source, input, .. } => Some((index, &mut **source, &input.files)),
+            Member::AtRest { .. } => None,
+        })
+    }
+}
+
+/// Reads one snapshot of `count` volumes, and nothing beyond it. `take_round` reads one round of the volume with the given index.
+/// Returns the snapshot's time.
+pub(super) fn read_snapshot<R: Read>(
+    stream: &mut R,
+    count: usize,
+    mut take_round: impl FnMut(usize, &mut R) -> Result<()>,
+) -> Result<u64> {
+    loop {
+        let index = u32::from_le_bytes(read_array(stream)?);
+        if index == END {
+            return Ok(u64::from_le_bytes(read_array(stream)?));
+        }
+        let index = usize::try_from(index).ok().filter(|index| *index < count);
+        take_round(
+            index.context("the snapshot is damaged: it names a volume that isn't in its group")?,
+            stream,
+        )?;
+    }
+}
+
+pub(super) fn read_array<const N: usize>(stream: &mut impl Read) -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    stream.read_exact(&mut bytes).context("read the snapshot")?;
+    Ok(bytes)
+}
+
+impl SnapshotInput {
+    fn is_mounted(&self) -> bool {
+        volume::usage(&self.image, &self.files).is_ok()
+    }
+
+    fn modified(&self) -> Result<SystemTime> {
+        let modified = self.image.metadata().and_then(|image| image.modified());
+        modified.with_context(|| {
+            format!("the volume's contents aren't on this node's disk: {}", self.image.display())
+        })
+    }
+}
+
+impl Member {
+    fn open(mut input: SnapshotInput) -> Result<Member> {
+        let Some(mut source) = input.source.take() else {
+            return Ok(Member::AtRest { modified: input.modified()?, input });
+        };
+        source.skip(&input.sums)?;
+        Ok(Member::Mounted { source, size_bytes: input.image.metadata()?.len(), input })
+    }
+
+    fn check_untouched(&self) -> Result<()> {
+        if let Member::AtRest { input, modified } = self {
+            let is_untouched = !input.is_mounted() && input.modified()? == *modified;
+            ensure!(is_untouched, "a task has begun to use the volume during the snapshot");
+        }
+        Ok(())
+    }
+}
+
+/// Takes the rest of frozen volumes, without filling the node's disk.
+struct Spool {
+    file: SpooledTempFile,
+    disk: Reserve,
+}
+
+impl Write for Spool {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.file.is_rolled() {
+            self.disk.check()?;
+        }
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+/// A process that thaws volumes if the agent dies while they are frozen. The kernel would leave them frozen, and the task blocked.
+struct ThawGuard(Child);
+
+impl ThawGuard {
+    fn start(dirs: &[PathBuf]) -> Result<ThawGuard> {
+        // The input ends when the last thread of the agent has ended, so also after a freeze that was under way.
+        const SCRIPT: &str =
+            r#"command -v fsfreeze || exit; read -r _; for dir; do fsfreeze -u "$dir"; done"#;
+        let mut command = Command::new("sh");
+        command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
+        let mut guard =
+            ThawGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
+        let ready = guard.0.stdout.as_mut().context("no pipe")?.read_exact(&mut [0]);
+        ready.context("this node has no fsfreeze; install util-linux")?;
+        Ok(guard)
+    }
+}
+
+impl Drop for ThawGuard {
+    fn drop(&mut self) {
+        // Both fail only if the process has ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests;

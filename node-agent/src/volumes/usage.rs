@@ -1,0 +1,89 @@
+//! How full this node's volumes and its disk are.
+//!
+//! A migration writes a little on its source: CRIU's log, and the journal of a volume that is frozen. So the agent keeps a ballast
+//! file, and empties it when a task is to leave a full disk.
+
+use super::Volumes;
+use crate::instance::volume_home;
+use crate::machine::Machine;
+use agent_core::disk::{ballast_bytes, is_under_pressure};
+use container_volume::{usage, usage_at_rest};
+use dray_model::migration::Side;
+use dray_proto::v1::{MeasureVolumesResponse, VolumeUsage};
+use rustix::fs::{FallocateFlags, fallocate};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// The pause between two checks of the disk's free space.
+const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The usage of the volumes in these directories. A volume that can't be read is left out.
+pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesResponse {
+    let measure = |dir: String| {
+        let home = volume_home(machine, &dir.parse().ok()?);
+        let found = usage(&home.image(), &home.files()).or_else(|_| usage_at_rest(&home.image())).ok()?;
+        let usage = VolumeUsage {
+            size_bytes: home.image().metadata().ok()?.len(),
+            used_bytes: found.used_bytes,
+            free_bytes: found.free_bytes,
+            used_inodes: found.used_inodes,
+            free_inodes: found.free_inodes,
+        };
+        Some((dir, usage))
+    };
+    MeasureVolumesResponse { usage: dirs.into_iter().filter_map(measure).collect() }
+}
+
+/// Publishes whether the disk is nearly full, and keeps the ballast, as long as the agent runs.
+pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }: &Volumes) {
+    let mut assignment = node.watch_assignment();
+    loop {
+        let is_task_leaving =
+            assignment.borrow_and_update().migrations.values().any(|m| m.side == Side::Source);
+        let before = *disk_pressure.borrow();
+        match machine
+            .blocking(move |machine| check_disk(machine, before == Some(true), is_task_leaving))
+            .await
+        {
+            Ok(now) if before != Some(now) => {
+                if now {
+                    tracing::warn!("disk pressure: less than `limits.disk_reserve` is free");
+                }
+                disk_pressure.send_replace(Some(now));
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!("failed to measure the disk's free space: {error:#}"),
+        }
+        // A source hears of its migration before the target has prepared, so the ballast is gone when the source first writes.
+        if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, assignment.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Returns whether the disk is under pressure.
+fn check_disk(machine: &Machine, was_under_pressure: bool, is_task_leaving: bool) -> anyhow::Result<bool> {
+    let reserve = &machine.bounds.reserve;
+    let free_bytes = reserve.free_bytes()?;
+    if let Some(bytes) = ballast_bytes(is_task_leaving, free_bytes, reserve.bytes)
+        && let Err(error) = resize_ballast(&machine.config.data_dir.join("ballast"), bytes)
+    {
+        tracing::debug!("failed to resize the ballast file: {error}");
+    }
+    Ok(is_under_pressure(was_under_pressure, free_bytes, reserve.bytes))
+}
+
+fn resize_ballast(path: &Path, bytes: u64) -> io::Result<()> {
+    let present = path.metadata().map_or(0, |file| file.len());
+    if present == bytes {
+        return Ok(());
+    }
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    if bytes > 0 {
+        fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,38 @@
+//! How a task's volumes are replicated. They are one consistency group, so they have one policy.
+
+use crate::spec::{Template, VolumeMount};
+use std::time::Duration;
+
+/// The strictest replication settings among a task's volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicationPolicy {
+    /// The time from one snapshot to the next.
+    pub interval: Duration,
+    /// The most recent writes that an automatic failover may lose. The default is three intervals and one minute: a lag also
+    /// includes the transfer, and the time until a node is declared lost.
+    pub max_lag: Duration,
+}
+
+impl ReplicationPolicy {
+    /// The default settings for an interval.
+    pub fn with_interval(interval: Duration) -> ReplicationPolicy {
+        let max_lag = interval.saturating_mul(3).saturating_add(Duration::from_secs(60));
+        ReplicationPolicy { interval, max_lag }
+    }
+}
+
+impl Default for ReplicationPolicy {
+    fn default() -> ReplicationPolicy {
+        ReplicationPolicy::with_interval(VolumeMount::default_copy_every())
+    }
+}
+
+impl Template {
+    /// The policy for all volumes of a task, if at least one of them asks for a replica.
+    pub fn replication(&self) -> Option<ReplicationPolicy> {
+        let replicated = || self.volumes().filter(|volume| volume.copies > 1);
+        let policy = ReplicationPolicy::with_interval(replicated().map(|volume| volume.copy_every).min()?);
+        let max_lag = replicated().filter_map(|volume| volume.max_lag).min().unwrap_or(policy.max_lag);
+        Some(ReplicationPolicy { max_lag, ..policy })
+    }
+}

@@ -1,0 +1,154 @@
+//! A replica becomes the primary: because the primary's node is lost, or because an idle group has to leave its node.
+
+use super::copies::discard_replicas;
+use super::overtaken;
+use super::volumes::{begin_anew, existing_group, leave_behind, note};
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
+use crate::state::State;
+use dray_model::event::Level as Severity;
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::{Volume, VolumeCopy, VolumeDir, VolumeId};
+
+/// A slot goes on from the second copies of its volumes, because their node is lost.
+pub(super) fn take_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
+    if !state.has_heir(task) {
+        return Err(overtaken(format!("{task} can go on from second copies")));
+    }
+    force(state, task)
+}
+
+/// Fails a slot over to its replica, however far behind that is.
+pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
+    let refuse = |why: String| Refusal::NoFailover { task: task.clone(), why };
+    let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("it has no volumes".into()))?;
+    match group.failover() {
+        Ok(_) | Err(FailoverBlocker::TooFarBehind { .. }) => {}
+        Err(blocker) => return Err(refuse(blocker.to_string())),
+    }
+    let lost = &group.first().node;
+    if state.task(task).is_some_and(|task| !state.is_vacant(task)) {
+        return Err(refuse(format!(
+            "it may still be running on {lost}; if that machine is off, run `clusterctl delete node {lost} --force`"
+        )));
+    }
+    let ended_ms = state.node(lost).map_or(state.clock_ms(), |node| node.since_ms);
+    go_on(state, task, ended_ms);
+    Ok(Reply::Done)
+}
+
+/// The complete replica becomes the slot's volumes; without one, all of them begin empty. What the lost node had is kept, in case
+/// it comes back. The task may have written until `ended_ms`.
+pub(super) fn go_on(state: &mut State, slot: &TaskId, ended_ms: u64) {
+    let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
+    let (volumes, lost) = (group.to_vec(), group.first().node.clone());
+    let Some(complete) = group.complete_replica().cloned() else { return begin_anew(state, volumes) };
+    let missing = match complete.in_sync {
+        true => "nothing is missing".to_owned(),
+        false => {
+            let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
+            format!("what was written in the last {lag} is missing")
+        }
+    };
+    let promoted: Vec<Volume> = volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
+    let without_promoted = |mut volume: Volume| {
+        volume.copy.take_if(|replica| replica.node == complete.node);
+        volume.retired_replica.take_if(|replica| replica.node == complete.node);
+        volume
+    };
+    let kept = leave_behind(state, volumes.into_iter().map(without_promoted).collect());
+    for (volume, kept) in promoted.into_iter().zip(kept) {
+        let message = format!(
+            "goes on from the second copy on {}, because {lost} is lost: {missing}; what is on {lost} is kept as volume {kept}",
+            volume.node
+        );
+        note(state, Severity::Warning, &volume.id, "TookOver", message);
+        state.put_volume(Volume { created_ms: state.clock_ms(), ..volume });
+    }
+}
+
+/// A volume whose primary is its part of a complete replica, and that has no replicas.
+fn promoted(volume: &Volume, complete: &VolumeCopy) -> Option<Volume> {
+    let VolumeCopy { node, dir, .. } = counterpart(volume, complete)?.clone();
+    let (copy, retired_replica, replication_error, destination) = (None, None, None, None);
+    Some(Volume { node, dir, copy, retired_replica, replication_error, destination, ..volume.clone() })
+}
+
+/// An idle group has reached another node with every write, and lives there from now on.
+pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
+    let group = existing_group(state, id)?;
+    let is_there = group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
+    if !is_there || !group.is_idle() || !group.must_leave() {
+        return Err(overtaken(format!("volume {id} is ready to leave its node")));
+    }
+    let is_replicated = group.policy().is_some();
+    for mut volume in group.to_vec() {
+        let Some(VolumeCopy { node, dir, .. }) = volume.copy.take() else { continue };
+        note(state, Severity::Info, &volume.id, "Moved", format!("from {} to {node}", volume.node));
+        let mut volume = if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
+        (volume.node, volume.dir, volume.destination) = (node, dir, None);
+        state.put_volume(volume);
+    }
+    Ok(Reply::Done)
+}
+
+/// A migration has brought a group to another node. If the replica was there, the two nodes change roles.
+pub(super) fn follow_task(
+    state: &mut State,
+    slot: &TaskId,
+    node: &NodeName,
+    dir: impl Fn(&VolumeDir) -> VolumeDir,
+) {
+    let volumes: Vec<Volume> = state.carried_volumes(slot).cloned().collect();
+    let meets_replica = volumes.iter().flat_map(Volume::replicas).any(|replica| replica.node == *node);
+    for volume in volumes {
+        let dir = dir(&volume.dir);
+        let volume = if meets_replica {
+            demote(state, volume, false)
+        } else {
+            state.discard_volume(&volume.node, volume.dir.clone());
+            volume
+        };
+        state.put_volume(Volume { node: node.clone(), dir, ..volume });
+    }
+}
+
+/// Makes a primary that has every write so far the volume's only replica. The caller names the new primary.
+fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
+    let (node, dir) = (volume.node.clone(), volume.dir.clone());
+    let copy = Some(VolumeCopy { node, dir, at_ms: Some(state.clock_ms()), in_sync });
+    Volume { copy, ..discard_replicas(state, volume) }
+}
+
+/// Has the nodes remove a volume's primary and replicas. The caller names the new primary.
+fn abandon(state: &mut State, volume: Volume) -> Volume {
+    state.discard_volume(&volume.node, volume.dir.clone());
+    discard_replicas(state, volume)
+}
+
+/// A user wants an idle group on another node.
+pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> Result<Reply, Refusal> {
+    let group = existing_group(state, id)?;
+    let node = state.node(to).ok_or_else(|| Refusal::UnknownNode { node: to.clone() })?;
+    let destination = Some(to.clone()).filter(|to| *to != group.first().node);
+    let refuse = |why: String| Err(Refusal::VolumeUnavailable { id: id.clone(), why });
+    if destination.is_some() {
+        if !group.is_idle() {
+            return refuse(format!(
+                "is in use; `clusterctl migrate {} --to {to}` moves it with its task",
+                id.task
+            ));
+        }
+        if !state.is_ready(&group.first().node) {
+            return Err(Refusal::VolumeAway { id: id.clone(), node: group.first().node.clone() });
+        }
+        if !node.is_open() || !group.fits(node) {
+            return refuse(format!("can't move to {to}, which is lost, cordoned or short of disk capacity"));
+        }
+    }
+    for volume in group.to_vec() {
+        state.put_volume(Volume { destination: destination.clone(), replication_error: None, ..volume });
+    }
+    Ok(Reply::Done)
+}

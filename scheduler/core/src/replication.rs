@@ -1,0 +1,224 @@
+//! Consistency groups of volumes, and what can be said about their replicas. Queries only: `plan/copies.rs` decides, and
+//! `apply/copies.rs` changes the state.
+//!
+//! The volumes of a slot are one group. So are volumes that were left behind together. A group is snapshotted at one moment,
+//! replicated to one node, failed over and moved as a whole.
+//!
+//! ```text
+//! no replica -> being created -> complete, lagging <-> in sync (no task writes) -> becomes the primary (drain, move)
+//!                    ^                  |  '-> becomes the primary (failover, within maxLag or by a user)
+//!                    '------------------'  another node is chosen: the complete replica is retired, and kept until then
+//! ```
+
+use crate::place::{Needs, check_suits};
+use crate::state::State;
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::replication::ReplicationPolicy;
+use dray_model::spec::{WorkloadKind, WorkloadSpec};
+use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeCopy};
+use std::fmt;
+use std::time::Duration;
+
+/// Volumes that are replicated, failed over and moved together. There is at least one, and all are on one node.
+#[derive(Debug, Clone)]
+pub struct VolumeGroup<'a> {
+    state: &'a State,
+    volumes: Vec<&'a Volume>,
+}
+
+/// Why a slot whose node is lost doesn't continue from a replica by itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FailoverBlocker {
+    /// The node with the volumes isn't lost.
+    PrimaryReady(NodeName),
+    /// No node has one snapshot of all volumes.
+    NoCompleteReplica,
+    /// The replica's node is lost, too.
+    ReplicaLost(NodeName),
+    /// A failover would lose more than the workload allows.
+    TooFarBehind {
+        /// The replica's node.
+        node: NodeName,
+        /// How much would be lost.
+        lag: Duration,
+        /// The workload's limit.
+        max_lag: Duration,
+    },
+}
+
+impl<'a> VolumeGroup<'a> {
+    /// The group of a volume that is in the state.
+    pub fn of(state: &'a State, volume: &'a Volume) -> VolumeGroup<'a> {
+        let is_member =
+            |other: &&Volume| other.id.number() == volume.id.number() && other.node == volume.node;
+        VolumeGroup {
+            state,
+            volumes: state.volumes().all_of_slot(&volume.id.task).filter(is_member).collect(),
+        }
+    }
+
+    /// The group that a slot's task uses, if the slot has volumes.
+    pub fn of_slot(state: &'a State, slot: &TaskId) -> Option<VolumeGroup<'a>> {
+        state.volumes().of_slot(slot).next().map(|volume| VolumeGroup::of(state, volume))
+    }
+
+    /// Every group in the cluster.
+    pub fn all(state: &'a State) -> impl Iterator<Item = VolumeGroup<'a>> {
+        VolumeGroup::among(state, state.volumes().records().values())
+    }
+
+    /// The groups whose primary is on a node.
+    pub fn on_node(state: &'a State, node: &NodeName) -> impl Iterator<Item = VolumeGroup<'a>> + use<'a> {
+        VolumeGroup::among(state, state.volumes().on_node(node))
+    }
+
+    fn among<I>(state: &'a State, volumes: I) -> impl Iterator<Item = VolumeGroup<'a>> + use<'a, I>
+    where
+        I: Iterator<Item = &'a Volume>,
+    {
+        volumes.filter_map(move |volume| {
+            Some(VolumeGroup::of(state, volume)).filter(|group| group.first().id == volume.id)
+        })
+    }
+
+    /// The members, ordered by name.
+    pub fn volumes(&self) -> impl Iterator<Item = &'a Volume> + '_ {
+        self.volumes.iter().copied()
+    }
+
+    /// The member that stands for the group in commands.
+    pub fn first(&self) -> &'a Volume {
+        self.volumes[0]
+    }
+
+    /// Copies of the members, for changing the state.
+    pub(crate) fn to_vec(&self) -> Vec<Volume> {
+        self.volumes().cloned().collect()
+    }
+
+    /// The node that receives snapshots of all members.
+    pub fn replica_node(&self) -> Option<&'a NodeName> {
+        let node = &self.first().copy.as_ref()?.node;
+        self.volumes()
+            .all(|volume| volume.copy.as_ref().is_some_and(|copy| copy.node == *node))
+            .then_some(node)
+    }
+
+    /// Whether any member has a replica, complete or not.
+    pub fn has_replicas(&self) -> bool {
+        self.volumes().any(|volume| volume.replicas().next().is_some())
+    }
+
+    /// The first member's part of a replica that has one snapshot of all members.
+    pub fn complete_replica(&self) -> Option<&'a VolumeCopy> {
+        let is_complete = |replica: &&VolumeCopy| {
+            replica.at_ms.is_some() && self.volumes().all(|volume| counterpart(volume, replica).is_some())
+        };
+        self.first().replicas().find(is_complete)
+    }
+
+    /// Whether the node that receives snapshots has every write to every member.
+    pub fn is_in_sync(&self) -> bool {
+        let in_sync = |volume: &Volume| volume.copy.as_ref().is_some_and(|copy| copy.in_sync);
+        self.replica_node().is_some() && self.volumes().all(in_sync)
+    }
+
+    /// Whether no task can write to the volumes before one is placed again.
+    pub fn is_idle(&self) -> bool {
+        let (state, slot) = (self.state, &self.first().id.task);
+        let is_carried = !self.first().id.is_left_behind() && state.carried_volumes(slot).next().is_some();
+        state.task(slot).filter(|_| is_carried).is_none_or(|task| {
+            let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_ended(task);
+            (task.node.is_none() || has_stopped) && !state.is_fenced(task)
+        })
+    }
+
+    /// The replication that the group's workload asks for.
+    pub fn policy(&self) -> Option<ReplicationPolicy> {
+        self.spec()?.template.replication()
+    }
+
+    /// The spec of the workload that uses the group.
+    fn spec(&self) -> Option<&'a WorkloadSpec> {
+        let id = &self.first().id;
+        self.state.workload(&id.task.workload).filter(|_| !id.is_left_behind()).map(|workload| &workload.spec)
+    }
+
+    /// The node that a user wants the group on.
+    pub fn destination(&self) -> Option<&'a NodeName> {
+        self.volumes().find_map(|volume| volume.destination.as_ref())
+    }
+
+    /// Whether the group has to leave its node. A daemon's volumes stay with their task.
+    pub fn must_leave(&self) -> bool {
+        let is_drained = self.state.node(&self.first().node).is_some_and(|node| node.draining);
+        let is_seated = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
+        (is_drained && !is_seated) || self.destination().is_some()
+    }
+
+    /// Whether the group's task could run on a node, as far as the node's labels and directories go.
+    pub(crate) fn suits(&self, node: &Node) -> bool {
+        self.spec().is_none_or(|spec| check_suits(&Needs::of_spec(spec), node).is_ok())
+    }
+
+    /// The disk capacity that a replica on a node needs beyond what the node already holds of one.
+    pub(crate) fn bytes_needed_on(&self, node: &NodeName) -> u64 {
+        let missing = self.volumes().filter(|volume| volume.replicas().all(|replica| replica.node != *node));
+        missing.map(|volume| volume.reserved_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Whether a node has the disk capacity for a replica. False for the replica's own node if the volumes have outgrown it.
+    pub(crate) fn fits(&self, node: &Node) -> bool {
+        let needed = self.state.used(&node.name).disk_bytes.saturating_add(self.bytes_needed_on(&node.name));
+        needed <= node.about.room().disk_bytes
+    }
+
+    /// Whether the group may be moved to a node.
+    pub(crate) fn may_move_to(&self, node: &Node) -> bool {
+        let is_wanted = self.destination().map_or_else(|| self.suits(node), |wanted| *wanted == node.name);
+        is_wanted && node.is_open() && node.name != self.first().node && self.fits(node)
+    }
+
+    /// How many of the latest writes a replica lacks, if the task could write until `until_ms`.
+    pub fn lag(replica: &VolumeCopy, until_ms: u64) -> Duration {
+        let lag_ms = if replica.in_sync { 0 } else { until_ms.saturating_sub(replica.at_ms.unwrap_or(0)) };
+        Duration::from_secs(lag_ms.div_ceil(1000))
+    }
+
+    /// The replica from which the group's task continues without asking the user.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn failover(&self) -> Result<&'a VolumeCopy, FailoverBlocker> {
+        let primary = &self.first().node;
+        let lost = self.state.node(primary).filter(|node| node.liveness == Liveness::Lost);
+        let lost = lost.ok_or_else(|| FailoverBlocker::PrimaryReady(primary.clone()))?;
+        let replica = self.complete_replica().ok_or(FailoverBlocker::NoCompleteReplica)?;
+        let node = replica.node.clone();
+        if !self.state.is_ready(&node) {
+            return Err(FailoverBlocker::ReplicaLost(node));
+        }
+        // The node has stopped the task by itself by the time it is declared lost.
+        let (lag, max_lag) = (Self::lag(replica, lost.since_ms), self.policy().unwrap_or_default().max_lag);
+        if lag > max_lag { Err(FailoverBlocker::TooFarBehind { node, lag, max_lag }) } else { Ok(replica) }
+    }
+}
+
+/// A volume's part of the same snapshot on the same node as another member's replica.
+pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeCopy) -> Option<&'v VolumeCopy> {
+    volume.replicas().find(|replica| replica.node == other.node && replica.at_ms == other.at_ms)
+}
+
+impl fmt::Display for FailoverBlocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PrimaryReady(node) => write!(f, "its volumes are on {node}, which isn't lost"),
+            Self::NoCompleteReplica => write!(f, "there is no complete replica"),
+            Self::ReplicaLost(node) => write!(f, "the replica is on {node}, which is lost too"),
+            Self::TooFarBehind { node, lag, max_lag } => {
+                let [lag, max_lag] = [lag, max_lag].map(|time| humantime::format_duration(*time));
+                write!(f, "the replica on {node} is {lag} behind, more than maxLag ({max_lag})")
+            }
+        }
+    }
+}

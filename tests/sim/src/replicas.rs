@@ -1,0 +1,124 @@
+//! What must hold for the replicas of volumes, whenever the log has changed.
+
+use crate::check::Broken;
+use crate::node::{Node, Written, number_of};
+use crate::user::MAX_LAG;
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::{Liveness, Volume, VolumeCopy, VolumeDir};
+use scheduler_core::State;
+use scheduler_core::replication::VolumeGroup;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Compares the replicas with the nodes' disks, and with what they were before.
+#[derive(Debug, Default)]
+pub struct ReplicaCheck {
+    before: BTreeMap<TaskId, SeenGroup>,
+    /// How often a replica became the primary because a node was lost.
+    pub failovers: u64,
+    /// How often a replica became the primary because an idle group left its node.
+    pub promotions: u64,
+}
+
+#[derive(Debug)]
+struct SeenGroup {
+    first: Volume,
+    complete: Option<VolumeCopy>,
+    is_replicated: bool,
+}
+
+impl ReplicaCheck {
+    /// Checks the newest state.
+    ///
+    /// # Errors
+    /// Names the rule that is broken.
+    pub fn check(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+        let mut seen = BTreeMap::new();
+        for group in VolumeGroup::all(state).filter(|group| !group.first().id.is_left_behind()) {
+            let first = group.first().clone();
+            let broken = |rule| Broken::Replica { task: first.id.task.clone(), rule };
+            is_one_snapshot_on_one_node(&group, nodes).map_err(broken)?;
+            let (complete, is_replicated) = (group.complete_replica().cloned(), group.policy().is_some());
+            let now = SeenGroup { first: first.clone(), complete, is_replicated };
+            if let Some(before) = self.before.get(&first.id.task) {
+                never_starts_empty(state, before, &now).map_err(broken)?;
+                complete_replica_stays(state, before, &now).map_err(broken)?;
+                if let Some(replica) = before.complete.as_ref().filter(|replica| replica.dir == first.dir) {
+                    let is_failover = first.created_ms != before.first.created_ms;
+                    if is_failover {
+                        is_within_max_lag(state, before, replica).map_err(broken)?;
+                    }
+                    *(if is_failover { &mut self.failovers } else { &mut self.promotions }) += 1;
+                }
+            }
+            seen.insert(first.id.task, now);
+        }
+        self.before = seen;
+        Ok(())
+    }
+}
+
+fn require(holds: bool, rule: &'static str) -> Result<(), &'static str> {
+    if holds { Ok(()) } else { Err(rule) }
+}
+
+fn is_one_snapshot_on_one_node(
+    group: &VolumeGroup<'_>,
+    nodes: &BTreeMap<u64, Node>,
+) -> Result<(), &'static str> {
+    let read = |node: &NodeName, dir: &VolumeDir| nodes.get(&number_of(node)?)?.volumes.get(dir).copied();
+    let has_none = group.volumes().all(|volume| volume.copy.is_none());
+    require(has_none || group.replica_node().is_some(), "all volumes of a task are replicated to one node")?;
+    let Some(complete) = group.complete_replica() else { return Ok(()) };
+    let part =
+        |volume: &Volume| read(&complete.node, &volume.replicas().find(|one| one.node == complete.node)?.dir);
+    let parts: Vec<Option<Written>> = group.volumes().map(part).collect();
+    require(parts[0].is_some(), "a complete replica is on its node's disk")?;
+    require(parts.iter().all(|part| *part == parts[0]), "the volumes of a replica are of one moment")?;
+    let primary = read(&group.first().node, &group.first().dir);
+    require(!complete.in_sync || parts[0] == primary, "a replica that is in sync has the last write")
+}
+
+/// Only a checkpoint, or the user's deleting the node, gives a task with replicated volumes new ones.
+fn never_starts_empty(state: &State, before: &SeenGroup, now: &SeenGroup) -> Result<(), &'static str> {
+    let is_same = lineage(&before.first.dir) == lineage(&now.first.dir);
+    let is_restored = state.task(&now.first.id.task).is_some_and(|task| task.restore.is_some());
+    let is_asked = is_restored || state.node(&before.first.node).is_none();
+    require(
+        is_same || is_asked || !before.is_replicated || !now.is_replicated,
+        "a replicated volume never starts empty by itself",
+    )
+}
+
+fn complete_replica_stays(state: &State, before: &SeenGroup, now: &SeenGroup) -> Result<(), &'static str> {
+    let Some(old) = before.complete.as_ref().filter(|old| state.node(&old.node).is_some()) else {
+        return Ok(());
+    };
+    let is_kept = |volume: &Volume| volume.dir == old.dir || volume.replicas().any(|one| one.dir == old.dir);
+    let has_newer = now.complete.as_ref().is_some_and(|new| new.at_ms >= old.at_ms);
+    let is_unwanted = !now.is_replicated || lineage(&before.first.dir) != lineage(&now.first.dir);
+    let is_primary_ready =
+        state.node(&before.first.node).is_some_and(|node| node.liveness == Liveness::Ready);
+    let may_go = has_newer || (is_unwanted && is_primary_ready);
+    require(
+        may_go || state.volumes().records().values().any(is_kept),
+        "a complete replica stays until a newer one is complete",
+    )
+}
+
+/// The simulated user never forces a failover, except by deleting the node.
+fn is_within_max_lag(state: &State, before: &SeenGroup, replica: &VolumeCopy) -> Result<(), &'static str> {
+    let lost = state.node(&before.first.node).filter(|node| node.liveness == Liveness::Lost);
+    let lag_ms = lost
+        .filter(|_| !replica.in_sync)
+        .map_or(0, |node| node.since_ms.saturating_sub(replica.at_ms.unwrap_or(0)));
+    require(
+        !before.is_replicated || Duration::from_millis(lag_ms) <= MAX_LAG,
+        "a failover beyond maxLag waits for the user",
+    )
+}
+
+/// What all directories of one volume have in common, wherever it has been.
+pub fn lineage(dir: &VolumeDir) -> &str {
+    dir.as_str().split('@').next().unwrap_or_default()
+}
