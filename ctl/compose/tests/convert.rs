@@ -63,7 +63,11 @@ fn keys_become_fields_of_the_container() {
         ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/health/every", json!("1m 30s")),
         ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "p-a-c", "mode": "0444"}])),
         ("volumes: ['./key:/k']", "/files/0/secret", json!("p-a-k/file")),
-        ("volumes: ['./My_Data:/d']", "/volumes", json!([{"name": "dir-my-data", "mountPath": "/d"}])),
+        (
+            "volumes: ['./My_Data:/d']",
+            "/volumes",
+            json!([{"name": "dir-my-data", "mountPath": "/d", "reserve": "256Mi"}]),
+        ),
         (
             "volumes: ['/srv/x:/x:ro']",
             "/hostPaths",
@@ -96,7 +100,7 @@ fn keys_become_fields_of_the_workload() {
 fn a_later_file_replaces_commands_and_mounts_and_adds_ports() {
     let first = service("command: [a]\n    ports: [1]\n    volumes: ['./conf:/d']\n    user: me");
     let second = "services: {a: {command: [b], ports: [2], volumes: ['v:/d/'], user: !reset }}";
-    let wanted = json!({"name": "a", "image": "i", "args": ["b"], "ports": [{"port": 1}, {"port": 2}], "volumes": [{"name": "v", "mountPath": "/d", "fromImage": true}]});
+    let wanted = json!({"name": "a", "image": "i", "args": ["b"], "ports": [{"port": 1}, {"port": 2}], "volumes": [{"name": "v", "mountPath": "/d", "fromImage": true, "reserve": "256Mi"}]});
     assert_eq!(spec(&project(&[&first, second]).unwrap())["template"]["containers"][0], wanted);
 }
 

@@ -5,7 +5,7 @@
 
 use super::project::{self, Building};
 use super::waiting::{Wanted, until_ready};
-use super::{dry_suffix, request_id, secret, style};
+use super::{dry_suffix, project_volumes, request_id, secret, style};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Refusal};
@@ -93,9 +93,13 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     if !args.dry_run {
         pull(&client, documents, out).await?;
     }
+    let handovers = match project {
+        Some(project) => project_volumes::plan(&client, &project.name, documents, out).await?,
+        None => Vec::new(),
+    };
     let mut responses = Vec::new();
     // One document alone is checked and applied by the same request.
-    if args.dry_run || documents.len() + secrets.len() > 1 {
+    if args.dry_run || documents.len() + secrets.len() > 1 || !handovers.is_empty() {
         responses = check(&client, documents, secrets).await?;
     }
     let mut objects = store(args, &client, &manifests, out).await?;
@@ -104,6 +108,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
             report(args, response, out)?;
         }
     } else {
+        project_volumes::perform(&client, &handovers, out).await?;
         responses = apply(args, &client, documents, project.as_ref(), out).await?;
     }
     if !args.output.is_for_people() {

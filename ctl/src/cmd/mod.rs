@@ -32,6 +32,7 @@ pub(crate) mod pause;
 mod pieces;
 pub(crate) mod port_forward;
 mod project;
+mod project_volumes;
 pub(crate) mod proxy;
 pub(crate) mod rebalance;
 pub(crate) mod registry;

@@ -1,8 +1,8 @@
 //! Decides which services become one workload.
 //!
 //! A volume and a network interface belong to one task. So services that share one of them become containers of the same task.
-//! Every other service is a group of its own. Groups are made of the services of all profiles: a volume is found by its
-//! workload's name, and that name must not depend on `--profile`.
+//! Every other service is a group of its own. Groups are made of the services of all profiles: a volume would have to change
+//! its workload if that name depended on `--profile`.
 
 use super::services::{Service, in_order};
 use super::{Context, ports};

@@ -7,6 +7,9 @@ use crate::read::merge;
 use crate::report::Result;
 use std::path::{Path, PathBuf};
 
+/// What a volume without a stated size counts for in a node's disk capacity.
+const DEFAULT_RESERVE: &str = "256Mi";
+
 /// One entry of `volumes`.
 #[derive(Clone)]
 pub(super) struct Mount<'a> {
@@ -159,9 +162,12 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     if !matches!(mount.source, Source::Empty(_)) && !node.is_on("volume.nocopy")? {
         volume.set("fromImage", node.with_plain(true));
     }
-    match definition.find("x-dray") {
-        Some(extra) => merge(&mut volume, extra.clone()),
-        None => cx.report.note(definition, "becomes a volume in the cluster that holds 10Gi, without the data that Docker may have; `x-dray: { size: 50Gi }` sets another size"),
+    // Docker sets no disk space aside for a volume. A size that the user states is reserved, as in a manifest.
+    if definition.find("x-dray.size").is_none() {
+        volume.set("reserve", node.with_text(DEFAULT_RESERVE));
+    }
+    if let Some(extra) = definition.find("x-dray") {
+        merge(&mut volume, extra.clone());
     }
     if mount.read_only {
         volume.set("readOnly", node.with_plain(true));

@@ -1,0 +1,187 @@
+//! A named volume belongs to its Compose project, as under Docker. In the cluster it is part of a workload's slot, and an edit of the
+//! project can change which workload that is: a renamed service, or a new one that ties two others together. So before a project is
+//! applied, each volume is handed over to the workload that mounts it now.
+//!
+//! ```text
+//! delete the workloads involved (volumes stay) -> move the volumes of one task to one node -> attach them -> apply
+//! ```
+//!
+//! Every step follows from the cluster's state, so an interrupted `apply` is finished by the next one.
+
+use super::{delete, volume, within};
+use crate::client::Client;
+use crate::manifest::Document;
+use crate::object::{self, Kind, Target};
+use crate::output::Out;
+use anyhow::{Context, bail};
+use dray_model::VolumeId;
+use dray_proto::v1::Volume;
+use std::collections::BTreeSet;
+
+/// The names of the volumes that a workload of the project mounts.
+type Mounts<'a> = (&'a str, Vec<&'a str>);
+
+/// A volume that gets another workload.
+#[derive(Debug, PartialEq)]
+pub(super) struct Handover {
+    from: VolumeId,
+    to: VolumeId,
+    /// The node on which all volumes of the new task will be.
+    node: String,
+}
+
+/// Finds the volumes that must be handed over, and says which ones will be created.
+pub(super) async fn plan(
+    client: &Client,
+    project: &str,
+    documents: &[Document],
+    out: &mut Out,
+) -> anyhow::Result<Vec<Handover>> {
+    let wanted: Vec<Mounts<'_>> = documents
+        .iter()
+        .map(|document| {
+            let names = document.manifest.spec.0.template.volumes().map(|volume| volume.name.as_str());
+            (document.manifest.metadata.name.as_str(), names.collect())
+        })
+        .collect();
+    let existing = volume::list(client).await?;
+    let handovers = plan_handovers(project, &wanted, &existing)?;
+    for Handover { from, to, .. } in &handovers {
+        out.note(format_args!("volume/{from} becomes {to}; the workloads of both are stopped for that"));
+    }
+    for Document { manifest, .. } in documents {
+        for wanted in manifest.spec.0.template.volumes() {
+            let name = format!("{}-0/{}", manifest.metadata.name, wanted.name);
+            let is_there = existing.iter().any(|one| one.name == name)
+                || handovers.iter().any(|one| one.to.to_string() == name);
+            if !is_there && manifest.spec.0.replicas > 0 {
+                out.note(format_args!(
+                    "volume/{name} is new: it holds up to {}, and has none of the data that Docker may have",
+                    wanted.size
+                ));
+            }
+        }
+    }
+    Ok(handovers)
+}
+
+fn plan_handovers(
+    project: &str,
+    wanted: &[Mounts<'_>],
+    existing: &[Volume],
+) -> anyhow::Result<Vec<Handover>> {
+    let all: Vec<(VolumeId, &Volume)> =
+        existing.iter().filter_map(|one| Some((one.name.parse().ok()?, one))).collect();
+    let is_mounted = |id: &VolumeId| {
+        wanted.iter().any(|(workload, names)| {
+            id.task.workload.as_str() == *workload && names.contains(&id.name.as_str())
+        })
+    };
+    let is_stranded = |(id, volume): &&(VolumeId, &Volume)| volume.project == project && !is_mounted(id);
+    let mut handovers: Vec<Handover> = Vec::new();
+    for (from, volume) in all.iter().filter(is_stranded) {
+        let Some((workload, _)) = wanted.iter().find(|(_, names)| names.contains(&from.name.as_str())) else {
+            continue;
+        };
+        let to: VolumeId = format!("{workload}-{}/{}", from.task.slot, from.name).parse()?;
+        if all.iter().any(|(id, _)| *id == to) {
+            continue;
+        }
+        if let Some(other) = handovers.iter().find(|other| other.to == to) {
+            bail!(
+                "the project has two volumes {}: {} and {from}; choose one with `clusterctl volume attach {from} {to}`",
+                from.name,
+                other.from
+            );
+        }
+        let own = all
+            .iter()
+            .find(|(id, _)| id.task == to.task && !id.is_left_behind())
+            .map(|(_, own)| own.node.as_str());
+        let chosen = handovers.iter().find(|other| other.to.task == to.task).map(|other| other.node.as_str());
+        let node = own.or(chosen).unwrap_or(&volume.node).to_owned();
+        handovers.push(Handover { from: from.clone(), to, node });
+    }
+    Ok(handovers)
+}
+
+/// Stops the workloads that give or get a volume, and hands the volumes over. The caller applies the project next.
+pub(super) async fn perform(client: &Client, handovers: &[Handover], out: &mut Out) -> anyhow::Result<()> {
+    let involved: BTreeSet<&str> =
+        handovers.iter().flat_map(|one| [&one.from, &one.to]).map(|id| id.task.workload.as_str()).collect();
+    if involved.is_empty() {
+        return Ok(());
+    }
+    let workloads =
+        object::list(client, Kind::Workload, "").await?.into_iter().map(|workload| workload.name());
+    let target = Target {
+        kind: Kind::Workload,
+        names: workloads.filter(|name| involved.contains(name.as_str())).collect(),
+    };
+    if !target.names.is_empty() {
+        delete::quietly(client, &target, delete::How::default()).await?;
+        within(client, "stopping the tasks", out, async |out| delete::until_gone(client, &target, out).await)
+            .await?;
+    }
+    for handover in handovers {
+        hand_over(client, handover, out).await.with_context(|| {
+            format!(
+                "failed to hand volume/{} over; no data is lost, and another `apply` continues",
+                handover.from
+            )
+        })?;
+    }
+    Ok(())
+}
+
+async fn hand_over(
+    client: &Client,
+    Handover { from, to, node }: &Handover,
+    out: &mut Out,
+) -> anyhow::Result<()> {
+    let from = from.to_string();
+    // Asked now, because an earlier move takes the rest of its group along.
+    if volume::list(client).await?.iter().any(|volume| volume.name == from && volume.node != *node) {
+        volume::move_to(&from, node, client, out).await?;
+    }
+    volume::attach(&from, &to.to_string(), false, client, out).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `existing` has `VOLUME@NODE`; a volume of another project ends with `!`.
+    fn check(wanted: &[(&str, &[&str])], existing: &[&str]) -> Result<Vec<String>, String> {
+        let volume = |text: &&str| {
+            let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
+            let project = if text.ends_with('!') { "other" } else { "shop" };
+            Volume { name: name.into(), node: node.into(), project: project.into(), ..Default::default() }
+        };
+        let wanted: Vec<Mounts<'_>> =
+            wanted.iter().map(|(workload, names)| (*workload, names.to_vec())).collect();
+        let planned = plan_handovers("shop", &wanted, &existing.iter().map(volume).collect::<Vec<_>>());
+        let show = |one: &Handover| format!("{} {}@{}", one.from, one.to, one.node);
+        planned.map(|all| all.iter().map(show).collect()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_volume_follows_its_name_within_the_project() {
+        let renamed = check(&[("web", &["up"])], &["app-0/up@n1", "app-0/up.1@n2", "blog-0/up@n2!"]);
+        assert_eq!(renamed.unwrap(), ["app-0/up web-0/up@n1"]);
+        let joined = check(&[("db", &["data", "up"])], &["app-0/up@n1", "db-0/data@n2"]);
+        assert_eq!(joined.unwrap(), ["app-0/up db-0/up@n2"]);
+        let joined_and_renamed = check(&[("all", &["data", "up"])], &["app-0/up@n1", "db-0/data@n2"]);
+        assert_eq!(joined_and_renamed.unwrap(), ["app-0/up all-0/up@n1", "db-0/data all-0/data@n1"]);
+        let split = check(&[("db", &["data"]), ("app", &["up"])], &["db-0/data@n2", "db-0/up@n2"]);
+        assert_eq!(split.unwrap(), ["db-0/up app-0/up@n2"]);
+    }
+
+    #[test]
+    fn no_volume_is_replaced_or_chosen_by_chance() {
+        assert!(check(&[("web", &["up"])], &["app-0/up@n1", "web-0/up@n1"]).unwrap().is_empty());
+        assert!(
+            check(&[("web", &["up"])], &["a-0/up@n1", "b-0/up@n1"]).unwrap_err().contains("two volumes up")
+        );
+    }
+}
