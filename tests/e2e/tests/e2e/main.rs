@@ -38,6 +38,7 @@ mod unwinding;
 mod updates;
 mod verbs;
 mod verified;
+mod volume_groups;
 mod volumes;
 
 use dray_e2e::cluster::Size;
