@@ -13,7 +13,7 @@ PROGRAMS := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 DEMO := -p dray-scheduler -p dray-node-agent -p clusterctl -p dray-e2e \
 	--bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup images demo sim soak test test-upgrade test-vm programs lint check bench clean
+.PHONY: help setup images demo sim soak test test-all campaigns test-upgrade test-vm programs lint check bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -42,6 +42,12 @@ test: images ## run every test: unit, simulation, end to end
 	for tool in docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils; do \
 		command -v $${tool%:*} >/dev/null || apt-get -qq --yes --no-install-recommends install $${tool#*:} >/dev/null; done
 	tests/run.sh
+
+test-all: test test-upgrade programs campaigns test-vm ## everything, also what takes hours
+
+campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages
+	cargo build --locked --release $(PROGRAMS)
+	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
 
 test-upgrade: images ## upgrade a running cluster to a simulated next release, under clients
 	cargo build --locked $(PROGRAMS)
