@@ -2,10 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that can't be set up must fail")]
 
+mod registries;
+
 use dray_proto::v1 as wire;
 use dray_proto::v1::cluster_server::{Cluster, ClusterServer};
 use dray_proto::v1::migrations_server::{Migrations, MigrationsServer};
 use dray_proto::v1::nodes_server::{Nodes, NodesServer};
+use dray_proto::v1::registries_server::RegistriesServer;
 use dray_proto::v1::tasks_server::{Tasks, TasksServer};
 use dray_proto::v1::workloads_server::{Workloads, WorkloadsServer};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -94,6 +97,7 @@ impl Schedulers {
                 .add_service(TasksServer::new(fake.clone()))
                 .add_service(MigrationsServer::new(fake.clone()))
                 .add_service(NodesServer::new(fake.clone()))
+                .add_service(RegistriesServer::new(fake.clone()))
                 .add_service(ClusterServer::new(fake));
             server.serve_with_incoming(incoming).await
         });
