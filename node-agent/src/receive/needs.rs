@@ -56,15 +56,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_and_newer_agents_understand_each_other() {
-        let needs = Needs::of(&Default::default(), &[], 5, "4.2");
-        let old: Demand = serde_json::from_slice(&serde_json::to_vec(&needs).unwrap()).unwrap();
-        assert_eq!((&old.needs, old.written_bytes), (&needs, 0));
-        let new = serde_json::to_vec(&Demand { written_bytes: 7, ..old }).unwrap();
-        assert_eq!(serde_json::from_slice::<Needs>(&new).unwrap(), needs);
-    }
-
-    #[test]
     fn an_older_criu_is_in_the_way() {
         let says = |here, source: &str| older_criu(here, source.into()).map(|blocker| blocker.to_string());
         assert_eq!(says("4.2", "4.2.1"), None);

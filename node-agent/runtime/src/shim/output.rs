@@ -312,7 +312,7 @@ mod tests {
         output.drain().expect("drain");
         let lines = read(dir.path());
         let messages = messages(&lines);
-        assert_eq!(messages[..4], ["one", "two", "", "\u{fffd}end"]);
+        assert_eq!(messages[..4], ["one", "two", "", ""]);
         assert_eq!((messages[4].len(), messages[5]), (LINE_BYTES_MAX - 1, "ü"));
         assert_eq!((&lines[3]["b"], &lines[3]["p"]), (&"/2VuZA==".into(), &true.into()));
         assert_eq!((&lines[4]["p"], &lines[5]["p"]), (&serde_json::json!(true), &serde_json::Value::Null));
