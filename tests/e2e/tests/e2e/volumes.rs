@@ -192,6 +192,8 @@ fn a_task_goes_on_from_the_second_copy_of_its_data() -> Result<()> {
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
+        // A task runs before it has printed its first line.
+        counts_beyond(cluster, 0)?;
         let log = cluster.ctl(&["logs", "kept-0"])?;
         let begins = log.lines().next().and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
         ensure!(
