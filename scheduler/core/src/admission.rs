@@ -87,3 +87,50 @@ impl Admission {
         &mut self.roll_call
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Identity;
+    use crate::testing::cluster;
+    use dray_model::ClusterId;
+
+    const LEASE_MS: u64 = 1_000;
+
+    fn two_nodes() -> State {
+        let mut state = cluster(2);
+        *state.identity_mut() = Identity::new(ClusterId(1));
+        state
+    }
+
+    fn observe(admission: &mut Admission, has_leader: bool, times_ms: std::ops::Range<u64>) {
+        let state = two_nodes();
+        times_ms.step_by(100).for_each(|now_ms| admission.observe(&state, has_leader, now_ms));
+    }
+
+    #[test]
+    fn after_an_outage_all_ready_nodes_must_answer() {
+        let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
+        observe(&mut admission, true, 0..200);
+        admission.note_answer(2, &"node-1".parse().unwrap());
+        admission.note_answer(3, &"node-2".parse().unwrap());
+        assert!(!admission.is_open(&state, 3), "node-1 has answered in another term");
+        admission.note_answer(3, &"node-1".parse().unwrap());
+        assert!(admission.is_open(&state, 3));
+    }
+
+    #[test]
+    fn a_roll_call_ends_after_a_lease_and_a_failover_needs_none() {
+        let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
+        observe(&mut admission, true, 0..1_000);
+        assert!(!admission.is_open(&state, 2));
+        observe(&mut admission, true, 1_000..1_100);
+        assert!(admission.is_open(&state, 2));
+        observe(&mut admission, false, 1_100..1_500);
+        observe(&mut admission, true, 1_500..1_600);
+        assert!(admission.is_open(&state, 3), "a short gap");
+        observe(&mut admission, false, 1_600..2_200);
+        observe(&mut admission, true, 2_200..2_300);
+        assert!(!admission.is_open(&state, 4), "a long gap");
+    }
+}

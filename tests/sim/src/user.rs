@@ -76,6 +76,8 @@ pub struct User {
     deleting: BTreeMap<u64, u64>,
     /// Whether the user only wants what there is to come to rest.
     pub quiet: bool,
+    /// Whether the user orders nothing any more, and only writes and reads the ledger.
+    pub is_satisfied: bool,
 }
 
 impl User {
@@ -95,6 +97,7 @@ impl User {
             missed: BTreeMap::new(),
             deleting: BTreeMap::new(),
             quiet: false,
+            is_satisfied: false,
         }
     }
 
@@ -107,6 +110,9 @@ impl User {
         if fabric.dice.chance(300) {
             let number = self.ask(None, fabric);
             self.reading.insert(number, self.acknowledged);
+        }
+        if self.is_satisfied {
+            return;
         }
         if !self.imported {
             self.importing = self.number + 1;

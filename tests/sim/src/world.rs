@@ -184,6 +184,10 @@ impl World {
         self.calm();
         self.come_to_rest()?;
         if self.seed.is_multiple_of(3) {
+            // An order that is still on its way would stop tasks on purpose.
+            self.user.is_satisfied = true;
+            self.run_until(self.fabric.now_ms + 1_000)?;
+            self.come_to_rest()?;
             accidents::run(self)?;
             self.come_to_rest()?;
         }

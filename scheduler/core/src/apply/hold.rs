@@ -56,3 +56,32 @@ pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
     }
     Ok(Reply::Done)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Identity;
+    use crate::testing::{cluster, run};
+    use dray_model::{ClusterId, Epoch, VolumeCopy, VolumeDir};
+
+    #[test]
+    fn resuming_neither_removes_nor_overwrites_what_may_be_the_only_current_copy() {
+        let mut state = cluster(2);
+        *state.identity_mut() = Identity::new(ClusterId(1));
+        let [one, two]: [NodeName; 2] = ["node-1", "node-2"].map(|name| name.parse().unwrap());
+        let dir: VolumeDir = "db-0.data.1@1".parse().unwrap();
+        let copy = Some(VolumeCopy { node: two.clone(), dir: dir.copied(9), at_ms: Some(1), in_sync: false });
+        state
+            .put_volume(Volume { copy, ..Volume::new("db-0/data".parse().unwrap(), one, dir.clone(), 1, 1) });
+        state.discard_volume(&two, dir.imported(5));
+        assert_eq!(crate::assignment(&state, &two).volumes.len(), 2);
+
+        let seen = LogPosition { cluster: ClusterId(1), generation: 4, leadership: 7, index: 99 };
+        run(&mut state, Op::HoldCluster { node: two.clone(), seen }).unwrap();
+        assert_eq!(run(&mut state, Op::Cordon { node: two.clone() }), Err(Refusal::ClusterOnHold));
+        run(&mut state, Op::ResumeCluster).unwrap();
+        assert!(crate::assignment(&state, &two).volumes.is_empty());
+        assert_eq!(state.grants().next(&"db-0".parse().unwrap()), Epoch(5 * IDS_PER_GENERATION + 1));
+        assert_eq!(run(&mut state, Op::ResumeCluster), Err(Refusal::ClusterNotOnHold));
+    }
+}
