@@ -40,12 +40,17 @@ fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
         note(state, Severity::Info, &volume.id, "Copying", format!("a second copy is made on {node}"));
         VolumeCopy {
             node: node.clone(),
-            dir: volume.dir.copied(state.applied()),
+            dir: volume.dir.copied(unique_entry(state)),
             at_ms: None,
             in_sync: false,
         }
     });
     state.put_volume(Volume { copy: Some(copy), retired_replica, replication_error: None, ..volume });
+}
+
+/// A number for the entry that is being applied. A log that was restored from a copy uses its indexes again, in a new generation.
+fn unique_entry(state: &State) -> u64 {
+    state.identity().generation().saturating_sub(1) * 1_000_000_000 + state.applied()
 }
 
 /// Nobody needs a group's replicas any more.
@@ -80,6 +85,12 @@ pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
         destination: None,
         ..volume
     }
+}
+
+/// An idle volume is about to leave its node, so its replica must be compared with it once more. The replica may have been in sync for
+/// months, and its node's disk replaced since.
+pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
+    Volume { destination: volume.destination.clone(), ..open_for_writing(state, volume) }
 }
 
 /// Takes in what a node reports about replicas. An agent repeats its reports in each session.

@@ -1,6 +1,6 @@
 //! A replica becomes the primary: because the primary's node is lost, or because an idle group has to leave its node.
 
-use super::copies::discard_replicas;
+use super::copies::{discard_replicas, require_fresh_snapshot};
 use super::overtaken;
 use super::volumes::{begin_anew, existing_group, leave_behind, note};
 use crate::outcome::Reply;
@@ -148,6 +148,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> R
         }
     }
     for volume in group.to_vec() {
+        let volume = if destination.is_some() { require_fresh_snapshot(state, volume) } else { volume };
         state.put_volume(Volume { destination: destination.clone(), replication_error: None, ..volume });
     }
     Ok(Reply::Done)

@@ -83,5 +83,9 @@ mod tests {
         assert!(crate::assignment(&state, &two).volumes.is_empty());
         assert_eq!(state.grants().next(&"db-0".parse().unwrap()), Epoch(5 * IDS_PER_GENERATION + 1));
         assert_eq!(run(&mut state, Op::ResumeCluster), Err(Refusal::ClusterNotOnHold));
+
+        run(&mut state, Op::CopyVolume { id: "db-0/data".parse().unwrap(), node: two.clone() }).unwrap();
+        let replicas = crate::assignment(&state, &two).volumes;
+        assert!(replicas.len() == 1 && !replicas.contains_key(&dir.copied(state.applied())), "{replicas:?}");
     }
 }

@@ -2,11 +2,13 @@
 
 use super::abort::abort_where;
 use super::checkpoints::{fail_where, restore_on};
+use super::copies::require_fresh_snapshot;
 use super::daemons;
 use super::levels::seat_first;
 use crate::outcome::{Blocked, Reply};
 use crate::place::{Room, check_leaves, idle_volumes_to_drain, to_drain};
 use crate::refusal::Refusal;
+use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::event::Level as Severity;
 use dray_model::ids::{NodeName, TaskId};
@@ -259,6 +261,10 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
             node.draining_since_ms = now_ms;
         });
         note(state, Severity::Info, name, "Draining", "its tasks are being moved away".into());
+        let idle = VolumeGroup::on_node(state, name).filter(|group| group.is_idle() && group.has_replicas());
+        for volume in idle.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
+            state.put_volume(require_fresh_snapshot(state, volume));
+        }
     }
     let (mut moving, mut blocked) = (Vec::new(), Vec::new());
     let mut room = Room::new(state);
