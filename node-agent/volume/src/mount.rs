@@ -177,6 +177,9 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
             }
             Err(error) => return Err(error),
         }
+        // Unmounting writes nothing back while another mount namespace has the file system, and the image is about to be read.
+        // A file system that has failed must be unmounted all the same.
+        let _ = sync(dir);
         match rustix::mount::unmount(dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => return Ok(()),
             Err(Errno::BUSY) => thread::sleep(BUSY_PAUSE),

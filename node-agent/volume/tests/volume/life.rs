@@ -108,6 +108,19 @@ fn a_frozen_volume_is_unmounted() {
 }
 
 #[test]
+fn unmounting_writes_everything_back_although_another_mount_remains() {
+    const CONTENT: &[u8] = b"the task's last write";
+    let place = Place::new();
+    let ((image, dir), other) = (place.volume(32 * MIB), place.dir("other"));
+    volume::mount(&image, &other).unwrap();
+    fs::write(dir.join("file"), CONTENT).unwrap();
+    volume::unmount(&dir).unwrap();
+    let on_disk = fs::read(&image).unwrap();
+    volume::unmount(&other).unwrap();
+    assert!(on_disk.chunks(1024).any(|block| block.starts_with(CONTENT)));
+}
+
+#[test]
 fn a_used_volume_stays() {
     let place = Place::new();
     let (_, dir) = place.volume(32 * MIB);
