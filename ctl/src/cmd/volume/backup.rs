@@ -14,7 +14,7 @@ use anyhow::{Context, bail, ensure};
 use std::io::ErrorKind;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
-use tokio::process::{Child, Command};
+use tokio::process::{Child, ChildStdin, Command};
 
 pub(super) const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -153,7 +153,7 @@ async fn save(group: &BackupGroup, args: &Backup, client: &Client, out: &mut Out
     let store = ["backup", "--quiet", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
     let mut child = start(restic(&args.repo).args(store).stdin(Stdio::piped()))?;
     let mut stdin = child.stdin.take().context("restic has no standard input")?;
-    let received = receive(client, name, &mut stdin, out).await;
+    let received = receive_unchanged(group, &mut stdin, client, out).await;
     if let Err(error) = received {
         // At the end of its input restic would store half a volume.
         let status = child.try_wait().context("look at restic")?;
@@ -167,6 +167,18 @@ async fn save(group: &BackupGroup, args: &Backup, client: &Client, out: &mut Out
     drop(stdin);
     ended_well(&mut child).await?;
     received
+}
+
+/// Exports a group. The export goes by name, so this checks that the name still means the volumes that the backup is tagged with.
+async fn receive_unchanged(
+    group: &BackupGroup,
+    to: &mut ChildStdin,
+    client: &Client,
+    out: &mut Out,
+) -> anyhow::Result<u64> {
+    let size_bytes = receive(client, &group.name, to, out).await?;
+    ensure!(group.is_among(&list(client).await?), "{} got other volumes during the backup", group.name);
+    Ok(size_bytes)
 }
 
 async fn forget_expired(group: &BackupGroup, args: &Backup) -> anyhow::Result<()> {
@@ -186,7 +198,7 @@ pub(super) async fn restore(args: &Restore, client: &Client, out: &mut Out) -> a
         bail!("open the repository {}: {why}", without_password(&args.repo));
     }
     let snapshots = list_snapshots(&args.repo).await?;
-    let snapshot = choose(&args.name, args.snapshot.as_deref(), &snapshots)?;
+    let snapshot = choose(&args.name, args.snapshot.as_deref(), &snapshots, now_ms())?;
     out.line(format_args!("restoring backup {}", snapshot.describe()))?;
     let file = snapshot.paths.first().context("the backup has no file")?;
     let mut child =

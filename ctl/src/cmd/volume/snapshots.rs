@@ -62,6 +62,12 @@ impl BackupGroup {
         (groups, unknown)
     }
 
+    /// Whether the group's name still means the same volumes.
+    pub(super) fn is_among(&self, all: &[Volume]) -> bool {
+        let (groups, _) = BackupGroup::select(all, std::slice::from_ref(&self.name));
+        groups.iter().any(|group| group.tags() == self.tags())
+    }
+
     fn has(&self, name: &str) -> bool {
         self.name == name || self.volumes.iter().any(|volume| volume.name == name)
     }
@@ -90,7 +96,7 @@ impl BackupGroup {
         age_ms.map_or(Duration::ZERO, |age_ms| every.saturating_sub(Duration::from_millis(age_ms)))
     }
 
-    /// The backups that may be deleted. The newest never is.
+    /// The backups that may be deleted. The newest never is. One from the future neither expires nor displaces another.
     pub(super) fn expired<'a>(
         &self,
         snapshots: &'a [Snapshot],
@@ -105,7 +111,8 @@ impl BackupGroup {
                 .is_none_or(|within| Duration::from_millis(now_ms.saturating_sub(snapshot.time_ms)) > within)
         };
         let last = usize::try_from(keep.last.unwrap_or(1)).unwrap_or(usize::MAX);
-        self.history(snapshots).into_iter().skip(last).filter(is_old).collect()
+        let past = self.history(snapshots).into_iter().filter(|snapshot| snapshot.time_ms <= now_ms);
+        past.skip(last).filter(is_old).collect()
     }
 }
 
@@ -128,17 +135,20 @@ impl Snapshot {
 }
 
 /// The backup of a volume or task that the user means: the one with this id, or the latest. If several volumes have had the name,
-/// the user must choose: after a lost node, the latest is that of the new, empty volume.
+/// the user must choose: after a lost node, the latest is that of the new, empty volume. So too if a wrong clock has dated one in the future.
 pub(super) fn choose<'a>(
     name: &str,
     id: Option<&str>,
     snapshots: &'a [Snapshot],
+    now_ms: u64,
 ) -> Result<&'a Snapshot, Usage> {
     let tag = tag_for(name);
     let mut found: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
     found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
     found.sort_by_key(|snapshot| snapshot.time_ms);
-    let key = |snapshot: &'a Snapshot| if id.is_some() { snapshot.id.as_str() } else { snapshot.lineage() };
+    let key = |snapshot: &'a Snapshot| {
+        if id.is_some() || snapshot.time_ms > now_ms { snapshot.id.as_str() } else { snapshot.lineage() }
+    };
     let latest: BTreeMap<&str, &Snapshot> =
         found.into_iter().map(|snapshot| (key(snapshot), snapshot)).collect();
     match latest.into_values().collect::<Vec<_>>()[..] {
@@ -153,7 +163,7 @@ pub(super) fn choose<'a>(
             let why = if id.is_some() {
                 "backups begin with this id"
             } else {
-                "volumes have had this name; these are their latest backups"
+                "volumes have had this name, or a clock was wrong; these are the candidates"
             };
             Err(Usage(format!(
                 "choose a backup of {name} with --snapshot, because several {why}:\n{}",
@@ -247,10 +257,24 @@ mod tests {
     }
 
     #[test]
+    fn a_backup_from_the_future_displaces_no_other() {
+        let snapshots = [snapshot("new", 1, 9), snapshot("future", 1, 900)];
+        assert!(
+            group(1).expired(&snapshots, Retention { last: Some(1), within: None }, 10 * HOUR_MS).is_empty()
+        );
+        assert!(choose("db-0", None, &snapshots, 10 * HOUR_MS).is_err());
+    }
+
+    #[test]
+    fn a_group_notices_that_its_task_has_new_volumes() {
+        assert!(group(1).is_among(&group(1).volumes) && !group(1).is_among(&group(2).volumes));
+    }
+
+    #[test]
     fn a_restore_asks_when_several_volumes_had_the_name() {
         let snapshots = [snapshot("b1", 1, 2), snapshot("a1", 1, 1), snapshot("empty", 2, 3)];
         let chosen = |name, id, count: usize| {
-            choose(name, id, &snapshots[..count]).map(|one| one.id.as_str()).map_err(|e| e.0)
+            choose(name, id, &snapshots[..count], 10 * HOUR_MS).map(|one| one.id.as_str()).map_err(|e| e.0)
         };
         assert_eq!(
             [chosen("db-0/data", None, 2), chosen("db-0", None, 2), chosen("db-0", Some("a"), 3)],
