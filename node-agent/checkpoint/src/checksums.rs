@@ -105,23 +105,16 @@ impl Checksums {
         range: Range<u64>,
         position: u64,
     ) -> io::Result<()> {
-        let (mut at, end) = (range.start, range.end.min(file.metadata()?.len()));
         let mut buffer = Vec::new();
-        while at < end {
-            let start = match seek(file, SeekFrom::Data(at)) {
-                Err(Errno::NXIO) => break,
-                start => start?,
-            };
-            let hole = seek(file, SeekFrom::Hole(start))?.next_multiple_of(PAGE as u64).min(end);
-            at = start - start % PAGE as u64;
-            while at < hole {
-                buffer.resize(usize::try_from((hole - at).min(REGION_BYTES)).unwrap_or(PAGE), 0);
+        for_each_extent(file, range.clone(), |Range { start: mut at, end }| {
+            while at < end {
+                buffer.resize(usize::try_from((end - at).min(REGION_BYTES)).unwrap_or(PAGE), 0);
                 file.read_exact_at(&mut buffer, at)?;
                 self.add(name, position + (at - range.start), &buffer)?;
                 at += buffer.len() as u64;
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     fn count(&mut self, entries: usize) -> io::Result<()> {
@@ -131,6 +124,27 @@ impl Checksums {
         }
         Ok(())
     }
+}
+
+/// Visits the parts of a page-aligned range that aren't holes. Each starts at a page, and ends at one or with the file.
+pub(crate) fn for_each_extent(
+    file: &File,
+    range: Range<u64>,
+    mut visit: impl FnMut(Range<u64>) -> io::Result<()>,
+) -> io::Result<()> {
+    let (mut at, end) = (range.start, range.end.min(file.metadata()?.len()));
+    while at < end {
+        let start = match seek(file, SeekFrom::Data(at)) {
+            Err(Errno::NXIO) => break,
+            start => start?,
+        };
+        if start >= end {
+            break;
+        }
+        at = seek(file, SeekFrom::Hole(start))?.next_multiple_of(PAGE as u64).min(end);
+        visit(start - start % PAGE as u64..at)?;
+    }
+    Ok(())
 }
 
 /// How an item differs, as the rest of a sentence that begins with its name.

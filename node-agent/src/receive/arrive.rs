@@ -55,7 +55,8 @@ pub(crate) async fn receive(
     tokio::spawn(async move {
         let who = Who { ip: incoming.migration.task.ip, had_ids: None };
         let (id, volumes) = (incoming.id.clone(), incoming.migration.task.volumes.clone());
-        let inbox = Inbox::new(&target, Coming { id, who, needs, volumes });
+        let verify = Some(incoming.migration.terms.verify);
+        let inbox = Inbox::new(&target, Coming { id, who, needs, volumes, verify });
         let done = attend(&target, &incoming, inbox, requests, &answer).await;
         match done {
             Ok(steps) => target.node.happened(&incoming.id, Event::Restored { steps }).await,

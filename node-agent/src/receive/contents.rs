@@ -1,11 +1,12 @@
 //! `verify: contents` on the target, for files and volumes. The shim compares the memory when the processes are restored.
 
 use super::unpack::Files;
-use crate::instance::volumes;
+use crate::instance::{dump_dir, members, volumes};
 use crate::machine::Machine;
 use crate::transfer::{Archive, TreeChecksums};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::Checksums;
+use container_checkpoint::verify::has_contents;
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 
@@ -16,6 +17,17 @@ pub(super) fn verify(
     files: &BTreeMap<Archive, Files>,
     expected: &TreeChecksums,
 ) -> Result<()> {
+    for member in members(machine, id)? {
+        let is_dumped = files.contains_key(&Archive::Checkpoint.of(member.companion()));
+        let is_covered = !is_dumped || has_contents(&dump_dir(machine, &member));
+        ensure!(
+            is_covered,
+            "content verification failed: the source sent no checksums of the memory of {member}"
+        );
+    }
+    if let Some(archive) = unlisted(files.keys(), expected) {
+        bail!("content verification failed: the source sent no checksums of the {archive}");
+    }
     let homes = volumes(machine, id)?;
     for (name, source) in expected {
         let archive: Archive = name.parse()?;
@@ -30,4 +42,28 @@ pub(super) fn verify(
         source.compare(&target.with_context(|| format!("compute the checksums of the {archive}"))?)?;
     }
     Ok(())
+}
+
+/// An archive that has arrived and must be compared, but has no checksums.
+fn unlisted<'a>(
+    mut arrived: impl Iterator<Item = &'a Archive>,
+    expected: &TreeChecksums,
+) -> Option<&'a Archive> {
+    let is_exempt = |archive: &Archive| archive.is_log() || *archive.split().1 == Archive::Checkpoint;
+    arrived.find(|archive| !is_exempt(archive) && !expected.contains_key(&archive.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_tree_and_volume_needs_checksums() {
+        let volume = Archive::Blocks("data".into());
+        let arrived = [Archive::Checkpoint.of(Some("side")), Archive::Log, Archive::Files, volume.clone()];
+        let mut expected = TreeChecksums::from([(Archive::Files.to_string(), Checksums::default())]);
+        assert_eq!(unlisted(arrived.iter(), &expected), Some(&volume));
+        expected.insert(volume.to_string(), Checksums::default());
+        assert_eq!(unlisted(arrived.iter(), &expected), None);
+    }
 }

@@ -19,6 +19,7 @@ use crate::transfer::{ARCHIVE_ITEMS, Archive, Note, Part, Reader, TreeChecksums,
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::sync;
 use container_checkpoint::pages::SealedStore;
+use dray_model::spec::Verification;
 use dray_proto::v1::{MigrateChunk, MigrateRequest};
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
@@ -171,7 +172,9 @@ impl Inbox {
             }
         }
         clock.lap("receive");
-        if let Some(expected) = self.checksums {
+        // If they are required and missing, everything that has arrived is reported as unlisted.
+        let required = (self.coming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
+        if let Some(expected) = self.checksums.or(required) {
             let id = self.coming.id.clone();
             let verify =
                 move |machine: &Machine| contents::verify(machine, &id, &files, &expected).map(|()| files);

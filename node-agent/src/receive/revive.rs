@@ -41,7 +41,10 @@ pub(crate) async fn revive(
     let mut ready = Ready::make(target, id, task, told).await?;
     // Sockets may be bound to the address of the task that was captured.
     ready.also = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
-    let inbox = Inbox::new(target, Coming { id: id.clone(), who, needs, volumes: task.volumes.clone() });
+    let inbox = Inbox::new(
+        target,
+        Coming { id: id.clone(), who, needs, volumes: task.volumes.clone(), verify: None },
+    );
     if let Err(error) = fill((&target.machine, id), &mut ready, inbox, file).await {
         ready.give_up().await;
         return Err(error);

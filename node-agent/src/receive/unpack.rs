@@ -15,6 +15,7 @@ use container_checkpoint::preflight::Needs;
 use container_runtime::Backing;
 use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
+use dray_model::spec::Verification;
 use std::fs::{Metadata, Permissions, set_permissions};
 use std::io::Read;
 use std::net::Ipv4Addr;
@@ -28,7 +29,7 @@ const IDS: u32 = 65_536;
 /// 32,768.
 const NOTE_BYTES_MAX: u64 = 8 << 20;
 /// The longest list of checksums, in bytes. It takes about 100 for each file, and 30 for each MiB.
-const CHECKSUMS_BYTES_MAX: u64 = 1 << 30;
+const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
 
 /// What has come of one round of an archive.
 pub(crate) enum Taken {
@@ -66,6 +67,8 @@ pub(crate) fn take(
         return Ok(Taken::Note(serde_json::from_slice(&note).context("understand the source's note")?));
     }
     if *archive == Archive::Checksums {
+        let is_wanted = coming.verify.is_none_or(|verify| verify == Verification::Contents);
+        anyhow::ensure!(is_wanted, "the source sends checksums that nobody has asked for");
         let list = serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
         return Ok(Taken::Checksums(list.context("parse the source's checksums")?));
     }
@@ -167,6 +170,8 @@ pub(crate) struct Coming {
     pub(crate) needs: Needs,
     /// Its volumes, as they are called on this node.
     pub(crate) volumes: Vec<VolumeAssignment>,
+    /// The verification that the migration's parameters ask for. `None` for a checkpoint, which has checksums or not.
+    pub(crate) verify: Option<Verification>,
 }
 
 /// The owner of the files.

@@ -12,6 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::image::ImageError;
+use crate::guard::IMAGE_BYTES_MAX;
 use crate::guard::wire::{self, Malformed, Message};
 
 const MAGIC_BYTES: usize = 8;
@@ -31,6 +32,9 @@ type Place = [u64; 3];
 /// The offsets that the processes have mapped at each place.
 type Offsets = BTreeMap<Place, BTreeSet<u64>>;
 
+/// For each place that is mapped at several offsets: the number of each offset.
+type Ranks = BTreeMap<(Place, u64), u64>;
+
 /// Changes the images so that CRIU shares no mapping between processes that have it at different offsets. Safe to repeat.
 pub(crate) fn separate_offsets(images: &Path) -> Result<(), ImageError> {
     let paths = memory_images(images).map_err(|cause| ImageError::Io { path: images.to_owned(), cause })?;
@@ -40,14 +44,17 @@ pub(crate) fn separate_offsets(images: &Path) -> Result<(), ImageError> {
     let io = |path: &Path, cause| ImageError::Io { path: path.to_owned(), cause };
     let strange =
         |path: &Path| ImageError::Strange { path: path.to_owned(), reason: "it has a broken mapping" };
-    let read = |path: &Path| fs::read(path).map_err(|cause| io(path, cause));
+    let read = |path: &Path| read_bounded(path).map_err(|cause| io(path, cause));
     let mut offsets = Offsets::new();
     for path in &paths {
         collect(&read(path)?, &mut offsets).map_err(|_| strange(path))?;
     }
-    offsets.retain(|_, all| all.len() > 1);
-    for path in paths.iter().filter(|_| !offsets.is_empty()) {
-        let image = separated(&read(path)?, &offsets).map_err(|_| strange(path))?;
+    let conflicts = offsets.into_iter().filter(|(_, all)| all.len() > 1);
+    let ranks: Ranks = conflicts
+        .flat_map(|(place, all)| all.into_iter().map(move |offset| (place, offset)).zip(0..))
+        .collect();
+    for path in paths.iter().filter(|_| !ranks.is_empty()) {
+        let image = separated(&read(path)?, &ranks).map_err(|_| strange(path))?;
         fs::write(path, image).map_err(|cause| io(path, cause))?;
     }
     Ok(())
@@ -59,6 +66,14 @@ fn memory_images(images: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(of_memory.map(fs::DirEntry::path).collect())
 }
 
+/// Image validation limits only the images of real processes, and a source may send others.
+fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+    if fs::metadata(path)?.len() >= IMAGE_BYTES_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    fs::read(path)
+}
+
 fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), Malformed> {
     for mapping in entry(image)?.messages(MAPPINGS) {
         if let Some((place, offset)) = of_private_file(&mapping?)? {
@@ -68,14 +83,14 @@ fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), Malformed> {
     Ok(())
 }
 
-fn separated(image: &[u8], offsets: &Offsets) -> Result<Vec<u8>, Malformed> {
+fn separated(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, Malformed> {
     let (mut memory, mut mappings) = (entry(image)?, Vec::new());
     for mapping in memory.messages(MAPPINGS) {
         let mut mapping = mapping?;
         if let Some((place @ [_, _, file], offset)) = of_private_file(&mapping)?
-            && let Some(all) = offsets.get(&place)
+            && let Some(rank) = ranks.get(&(place, offset))
         {
-            mapping.set_long(FILE_ID, (all.range(..offset).count() as u64) << 32 | file);
+            mapping.set_long(FILE_ID, rank << 32 | file);
         }
         mappings.push(mapping.encode());
     }

@@ -22,7 +22,7 @@ const KINDS: &str = "
 const OWN_FILES: [&str; 3] = ["dray.json", crate::verify::SNAPSHOT_FILE, crate::verify::CONTENTS_FILE];
 
 /// The size of the largest image that the guard reads.
-const IMAGE_BYTES_MAX: u64 = 256 << 20;
+pub(crate) const IMAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// A directory that has only known kinds of images.
 pub(super) struct Images<'a> {

@@ -21,6 +21,8 @@ mod seccomp;
 mod vdso;
 pub mod wire;
 
+pub(crate) use images::IMAGE_BYTES_MAX;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::VerifyError;
 use super::container::{Container, ProcDir, Process, Side};
 use crate::bounded;
-use crate::checksums::Checksums;
+use crate::checksums::{Checksums, for_each_extent};
 use crate::dirty::maps::may_be_old_vdso;
 use crate::dirty::{PageBatch, ReadError, read_pages};
 use crate::ranges::{PAGE_BYTES, Ranges, Span};
@@ -72,7 +72,7 @@ impl Contents {
         if !has_contents(images) {
             return Ok(());
         }
-        let read = || Ok(serde_json::from_slice(&fs::read(images.join(FILE))?)?);
+        let read = || Ok(serde_json::from_str(&bounded::text(images.join(FILE))?)?);
         let Self { sums, skipped } = read().map_err(VerifyError::Snapshot)?;
         let here = Self { sums: Checksums::default(), skipped }.read(container).map_err(VerifyError::Look)?;
         Ok(sums.compare(&here.sums)?)
@@ -107,11 +107,13 @@ impl Pass<'_> {
                 self.contents.skipped.push((process.id, span.start, span.end));
             } else if permissions.ends_with('s') {
                 self.shared(&name, pid, &mapping)?;
-            } else if mapping.has_file && mapping.name != "/dev/zero" && !mapping.has_flag("ht") {
-                // A page that was never written has the file's content, so all are read.
-                pages.insert(span);
-            } else if mapping.is_populated {
-                add_populated(&pagemap, span, &mut pages)?;
+            } else {
+                if mapping.has_file && !mapping.has_flag("ht") {
+                    add_file_data(pid, &mapping, &mut pages)?;
+                }
+                if mapping.is_populated {
+                    add_populated(&pagemap, span, &mut pages)?;
+                }
             }
         }
         let skipped = self.contents.skipped.iter().filter(|(id, ..)| *id == process.id);
@@ -127,8 +129,9 @@ impl Pass<'_> {
     /// Shared memory is read through its file, because a process's page tables show only what that process has touched.
     fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
         let Mapping { span, offset, .. } = *mapping;
-        let path = format!("/proc/{pid}/map_files/{:x}-{:x}", span.start, span.end);
-        let Some(file) = self.open_nameless(&path, offset, span.bytes())? else { return Ok(()) };
+        let Some(file) = self.open_nameless(&mapping.file_path(pid), offset, span.bytes())? else {
+            return Ok(());
+        };
         self.contents.sums.add_file(name, &file, offset..offset.saturating_add(span.bytes()), span.start)
     }
 
@@ -157,6 +160,10 @@ impl Pass<'_> {
 }
 
 impl Mapping<'_> {
+    fn file_path(&self, pid: i32) -> String {
+        format!("/proc/{pid}/map_files/{:x}-{:x}", self.span.start, self.span.end)
+    }
+
     /// The vDSO and its data, rings of aio(7), device memory, and pages that the kernel may drop at any time.
     fn belongs_to_kernel(&self) -> bool {
         ["[vdso]", "[vvar", "[vsyscall]", "[uprobes]", "/[aio]"]
@@ -168,6 +175,20 @@ impl Mapping<'_> {
     fn has_flag(&self, flag: &str) -> bool {
         self.flags.split_ascii_whitespace().any(|other| other == flag)
     }
+}
+
+/// Adds the pages of a private mapping that show data of its file. Reading the holes of a memfd or tmpfs file would allocate them,
+/// which can exceed the task's memory limit. A mapping may also reach terabytes beyond the end of its file.
+fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
+    let (span, offset, path) = (mapping.span, mapping.offset, mapping.file_path(pid));
+    if !fs::metadata(&path)?.is_file() {
+        return Ok(());
+    }
+    for_each_extent(&File::open(path)?, offset..offset.saturating_add(span.bytes()), |data| {
+        let (start, end) = (data.start - offset, data.end.next_multiple_of(PAGE_BYTES) - offset);
+        pages.insert(Span { start: span.start + start, end: span.start + end });
+        Ok(())
+    })
 }
 
 fn parse(smaps: &str) -> Vec<Mapping<'_>> {

@@ -78,6 +78,25 @@ fn mappings_at_different_offsets_survive_migration_and_restore() -> Result<()> {
     })
 }
 
+/// Maps a sparse memfd privately. Reading its holes would allocate them.
+const SPARSE: &str = "
+import mmap, os, time
+file = os.memfd_create('sparse')
+os.ftruncate(file, 1 << 30), os.pwrite(file, b'file', 5 << 20)
+memory = mmap.mmap(file, 1 << 30, mmap.MAP_PRIVATE)
+memory[9 << 20] = 7
+is_right = lambda: memory[5 << 20:(5 << 20) + 4] == b'file' and memory[9 << 20] == 7 and os.fstat(file).st_blocks < 1 << 15
+while True: print('good 0' if is_right() else 'BAD holes'), time.sleep(0.1)";
+
+#[test]
+fn verification_leaves_holes_unallocated() -> Result<()> {
+    with("sparse", TWO, |cluster| {
+        start(cluster, SPARSE, json!({ "verify": "contents" }))?;
+        cluster.moved(TASK, &nodes(cluster)?.1)?;
+        checks_pass(cluster, 1)
+    })
+}
+
 /// CRIU loses the timer slack. The connection is closed by every restore, and must not count as a difference.
 const TUNED: &str = "
 import ctypes, socket, time
