@@ -27,7 +27,7 @@ pub(crate) const ENCRYPTING: &str = "dray-wg";
 /// The link's own address, which nobody uses: the same on each node.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
 /// The usual port for encrypted packets (UDP).
-const PORT: u16 = 51820;
+pub const WIREGUARD_PORT: u16 = 51820;
 /// The routing table for what is to be encrypted.
 const TABLE: u32 = 51820;
 /// Bytes that encryption adds to a packet. WireGuard's own default counts the same.
@@ -62,7 +62,7 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     }
     if wg(&["show", ENCRYPTING, "private-key"], "")?.trim() == "(none)" {
         let key = wg(&["genkey"], "")?;
-        let port = PORT.to_string();
+        let port = WIREGUARD_PORT.to_string();
         wg(&["set", ENCRYPTING, "listen-port", &port, "private-key", "/dev/stdin"], &key)?;
     }
     let mtu = underlay_mtu(&netlink, underlay).await? - OVERHEAD_BYTES;
@@ -106,7 +106,7 @@ fn changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> {
         nodes.iter().map(|(address, key)| (key.clone(), format!("{address}/32"))).collect();
     let gone = known.difference(&wanted).map(|(key, _)| ["peer", key, "remove"].map(str::to_owned).to_vec());
     let new = wanted.difference(&known).map(|(key, range)| {
-        let endpoint = format!("{}:{PORT}", range.trim_end_matches("/32"));
+        let endpoint = format!("{}:{WIREGUARD_PORT}", range.trim_end_matches("/32"));
         ["peer", key, "endpoint", &endpoint, "allowed-ips", range].map(str::to_owned).to_vec()
     });
     gone.chain(new).flatten().collect()

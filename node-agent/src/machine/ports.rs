@@ -2,6 +2,7 @@
 
 use super::Machine;
 use anyhow::{Context as _, Result};
+use container_network::encryption::WIREGUARD_PORT;
 use dray_proto::v1::ListeningPortsResponse;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -17,9 +18,10 @@ impl Machine {
         let tcp = listening(&socket_table("tcp")?, resolver);
         // A UDP client has an ephemeral port for a moment, and looks like a listener.
         let udp = listening(&socket_table("udp")?, resolver).into_iter().filter(|port| *port < EPHEMERAL);
+        let wireguard = (self.config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
         Ok(ListeningPortsResponse {
             tcp: tcp.into_iter().map(u32::from).collect(),
-            udp: udp.chain([self.config.vxlan.port]).map(u32::from).collect(),
+            udp: udp.chain([self.config.vxlan.port]).chain(wireguard).map(u32::from).collect(),
         })
     }
 }

@@ -8,6 +8,9 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 const SIZE: Size = Size { schedulers: 1, nodes: 2 };
+/// The port would take the nodes' own packets.
+const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, spec: {kind: service, template: \
+    {containers: [{name: main, image: 'busybox:1', ports: [{port: 51820, publish: 51820, protocol: udp}]}]}}}";
 const SOON: Duration = Duration::from_secs(30);
 
 /// Some containers have no file for the kernel's tunnels.
@@ -69,6 +72,8 @@ fn only_encrypted(cluster: &Cluster) -> Result<()> {
     ensure!(!reaches(cluster)?, "a node that encrypts takes what isn't encrypted");
     let second = encrypt(cluster, "node-2")?;
     let result = wait::settled("an answer", SOON, || {
+        let refused = cluster.ctl_refused(&["apply", "-f", "-"], PUBLISHES_WIREGUARD.as_bytes())?;
+        ensure!(refused.contains("51820") && refused.contains("listens"), "{refused}");
         ensure!(reaches(cluster)?, "there is none");
         Ok(())
     });
