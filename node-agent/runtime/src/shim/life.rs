@@ -104,19 +104,20 @@ impl Shim {
     }
 
     fn fence(&mut self) -> Result<(), CgroupError> {
-        match self.state.phase {
+        let frozen = match self.state.phase {
             Phase::Empty | Phase::Prepared | Phase::Exited => return Ok(()),
             // Nothing of it has run, and nothing will: the hook is answered with no.
-            Phase::Restoring => {}
-            Phase::Created | Phase::Running => self.bundle.cgroup.freeze()?,
-        }
+            Phase::Restoring => Ok(()),
+            Phase::Created | Phase::Running => self.bundle.cgroup.freeze(),
+        };
+        // Also after a timeout: that freeze completes when the disk answers, and the next lease must undo it.
         if !self.state.fenced {
             self.set_link(false);
             self.state.fenced = true;
             self.record();
             self.tell(&Event::Fenced);
         }
-        Ok(())
+        frozen
     }
 
     /// Thaws, if nothing else wants the container frozen.
