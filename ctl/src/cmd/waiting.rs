@@ -247,7 +247,7 @@ impl Wanted {
             task.workload == self.workload
                 // A task of an earlier revision will be replaced.
                 && task.revision >= self.revision
-                && task.phase() == TaskPhase::Backoff
+                && (task.phase() == TaskPhase::Backoff || has_crashed_sidecar(task))
                 && task.restarts >= RESTARTS_MAX
         };
         if let Some(Task { id, message, .. }) = seen.tasks.values().find(ends) {
@@ -416,6 +416,12 @@ fn restoring(task: &Task) -> Option<String> {
     }
     let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
     Some(format!("task/{} is {}{why}", task.id, task_status(task)))
+}
+
+/// Whether a task runs, but is unready because one of its containers waits to restart.
+fn has_crashed_sidecar(task: &Task) -> bool {
+    let is_down = task.containers.iter().any(|one| !one.init && !one.running && one.last_exit.is_some());
+    task.phase() == TaskPhase::Running && task.unready && is_down
 }
 
 #[cfg(test)]

@@ -45,13 +45,15 @@ pub type Run = (InstanceId, u32);
 
 /// The containers that are asked: those that this node owns and that run. While a container is copied for a move or a
 /// checkpoint, nobody asks it: it may be slowed down, and a command of a probe would be in the way. Neither is it asked while
-/// memory is still being filled in, or while it is paused.
+/// memory is still being filled in, while it is paused, or while one of its sidecars restarts.
 pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
     let is_owned = |id: &InstanceId| {
         let task = assignment.tasks.get(&id.task);
         task.is_some_and(|task| task.epoch == id.epoch && task.desired == Desired::Run)
     };
-    let runs = |have: &Instance| have.stage == Stage::Running && !have.filling && have.pause == Pause::Off;
+    let runs = |have: &Instance| {
+        have.stage == Stage::Running && !have.filling && have.pause == Pause::Off && !have.sidecar_busy
+    };
     let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
     running.map(|(id, have)| (id.clone(), have.restarts)).collect()
 }
@@ -112,6 +114,21 @@ pub struct Record {
     pub checkup: Checkup,
     /// What follows from that.
     pub standing: Standing,
+    /// Whether this is a sidecar that has failed its probe and restarts by itself. Its task is then only unready.
+    pub restarts_alone: bool,
+}
+
+impl Record {
+    /// `separately`: the container is a sidecar that can restart without its task.
+    pub fn new(checkup: &Checkup, probes: &Probes, separately: bool) -> Record {
+        let (standing, restarts_alone) = match checkup.standing(probes) {
+            Standing::Ill { why } if separately => (Standing::Unready { why }, true),
+            standing @ (Standing::Ready | Standing::Unready { .. } | Standing::Ill { .. }) => {
+                (standing, false)
+            }
+        };
+        Record { checkup: checkup.clone(), standing, restarts_alone }
+    }
 }
 
 impl Standing {

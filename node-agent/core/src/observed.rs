@@ -17,7 +17,7 @@
 
 use crate::backoff::{delay, is_restarted};
 use crate::health::Standing;
-use crate::several::Cause;
+use crate::several::{Cause, SidecarNeed};
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
@@ -67,6 +67,10 @@ pub struct Instance {
     pub health: Standing,
     /// Each container, if the task has several.
     pub containers: Vec<ContainerStatus>,
+    /// The sidecars that must be stopped or restarted, by name.
+    pub sidecar_needs: BTreeMap<String, SidecarNeed>,
+    /// Whether a worker is stopping or starting a sidecar. The stage stays [`Stage::Running`].
+    pub sidecar_busy: bool,
 }
 
 /// Whether a container is frozen because a user has paused its task.
@@ -208,6 +212,8 @@ pub enum Event {
         /// Why the worker has failed, for a person.
         failure: Option<String>,
     },
+    /// The worker that was to stop or start a sidecar is done, whether it succeeded or not.
+    SidecarHandled,
     /// It could neither be asked to end nor be killed: it is removed, which ends it by all means.
     StopFailed {
         /// Why, for a person.
@@ -308,6 +314,8 @@ impl Instance {
             filling: false,
             health: Standing::Ready,
             containers: Vec::new(),
+            sidecar_needs: BTreeMap::new(),
+            sidecar_busy: false,
         }
     }
 
@@ -396,6 +404,7 @@ impl Observed {
             Event::Adjusted { message } if instance.stage == Stage::Running => instance.message = message,
             Event::Adjusted { .. } => {}
             Event::PauseChanged { paused, failure } => pause_changed(instance, paused, failure),
+            Event::SidecarHandled => (instance.sidecar_busy, instance.cancelled) = (false, false),
             Event::Thawed => go_on(instance, now_ms),
             Event::Released { steps, freeze_us } => {
                 instance.add_figures(&Figures { steps, freeze_us, ..Figures::default() });

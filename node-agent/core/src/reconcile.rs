@@ -2,6 +2,7 @@
 
 use crate::health::Standing;
 use crate::observed::{Capture, Instance, Observed, Part, Pause, Stage};
+use crate::several::SidecarNeed;
 use dray_model::assignment::{Assignment, CheckpointAssignment, Duty, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_model::migration::{Figures, MigrationPhase, Side};
@@ -22,6 +23,10 @@ pub enum Action {
         /// How long to wait before killing.
         grace: Duration,
     },
+    /// Stop the sidecar of this name, while the rest of its task runs on.
+    StopSidecar(String),
+    /// Restart the sidecar of this name, which has exited.
+    StartSidecar(TaskAssignment, String),
     /// Freeze the container, because a user wants that.
     Pause,
     /// Thaw a paused container.
@@ -141,6 +146,14 @@ pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: 
             observed.instances.entry(id.clone()).and_modify(|instance| instance.pause = pause);
             return;
         }
+        Action::StopSidecar(_) | Action::StartSidecar(..) => {
+            let Some(instance) = observed.instances.get_mut(id) else { return };
+            instance.sidecar_busy = true;
+            if let Action::StartSidecar(task, _) = action {
+                instance.restarts = instance.restarts_of(task) + 1;
+            }
+            return;
+        }
         Action::Cancel => {
             observed.instances.entry(id.clone()).and_modify(|instance| instance.cancelled = true);
             return;
@@ -163,6 +176,8 @@ pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: 
             instance.capture = Some(Capture { checkpoint: order.checkpoint.clone(), outcome: None });
         }
         Action::Stop { .. }
+        | Action::StopSidecar(_)
+        | Action::StartSidecar(..)
         | Action::Remove
         | Action::Pause
         | Action::Unpause
@@ -260,6 +275,8 @@ fn decide(want: Want<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
         (Want::Run(..) | Want::Stop(_), Some(Instance { pause: Pause::Beginning | Pause::Ending, .. })) => {
             Next::Settled
         }
+        (Want::Run(..), Some(have)) if have.sidecar_busy && have.stage == Stage::Running => Next::Settled,
+        (_, Some(have)) if have.sidecar_busy => cancel(have),
         (Want::Run(task, _), None) if task.ended => Next::Settled,
         (Want::Run(task, _), None) => act(Action::Start(task.clone())),
         (Want::Run(task, errand), Some(have)) => keep_running(task, errand, have, now_ms),
@@ -281,7 +298,11 @@ fn keep_running(task: &TaskAssignment, errand: Option<Errand<'_>>, have: &Instan
         Stage::Running if pauses && !have.filling => act(Action::Pause),
         // It is started anew once it has ended.
         Stage::Running if have.health.is_ill() => act(stop(task)),
-        Stage::Running => errand.map_or(Next::Settled, |errand| begin_errand(errand, have)),
+        // A migration goes first: a sidecar that keeps crashing must not hold up a drain.
+        Stage::Running => match errand.map_or(Next::Settled, |errand| begin_errand(errand, have)) {
+            Next::Settled if !have.filling => tend_sidecars(task, have, now_ms),
+            next @ (Next::Act(_) | Next::At(_) | Next::Settled) => next,
+        },
         Stage::Exited | Stage::Failed => start_again(task, have, now_ms),
         Stage::Frozen if errand.is_some_and(|errand| errand.keeps_frozen(have)) => Next::Settled,
         Stage::Frozen => act(Action::Thaw),
@@ -301,6 +322,15 @@ fn keep_running(task: &TaskAssignment, errand: Option<Errand<'_>>, have: &Instan
         | Stage::Restoring
         | Stage::Releasing
         | Stage::Removing => Next::Settled,
+    }
+}
+
+fn tend_sidecars(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
+    match have.sidecar_needs.iter().min_by_key(|(_, need)| **need) {
+        None => Next::Settled,
+        Some((name, SidecarNeed::Stop)) => act(Action::StopSidecar(name.clone())),
+        Some((_, SidecarNeed::StartAt(at_ms))) if now_ms < *at_ms => Next::At(*at_ms),
+        Some((name, SidecarNeed::StartAt(_))) => act(Action::StartSidecar(task.clone(), name.clone())),
     }
 }
 

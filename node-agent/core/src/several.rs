@@ -1,13 +1,14 @@
 //! What follows for a task from the ends and the health of its several containers.
 
-use crate::backoff::is_restarted;
+use crate::backoff::{delay, is_restarted, is_stable};
 use crate::health::Standing;
 use crate::observed::{Instance, describe};
 use dray_model::several::ContainerStatus;
-use dray_model::spec::RestartPolicy;
+use dray_model::spec::{RestartMode, RestartPolicy, Template};
 use dray_model::task::Exit;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::time::Duration;
 
 /// The end of a companion that has ended its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,9 +32,78 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Whether the end of a companion ends its task. The task runs on only if the companion has done its work, and isn't to run again.
-pub fn ends_task(policy: &RestartPolicy, exit: &Exit) -> bool {
-    !exit.success() || is_restarted(policy, exit, false)
+/// A container that has exited while its task runs on. It isn't frozen or migrated; only this record and its logs are.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finished {
+    /// How the container exited.
+    pub exit: Exit,
+    /// `None` if the container has done its work.
+    pub restart: Option<Backoff>,
+}
+
+/// A sidecar's wait for its restart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backoff {
+    /// When the sidecar restarts, in Unix milliseconds.
+    pub until_ms: u64,
+    /// How often it has exited without a stable run in between.
+    pub exits_in_a_row: u32,
+    /// What the wait means for the task's readiness.
+    pub standing: Standing,
+}
+
+/// What is known when a sidecar has exited.
+#[derive(Debug, Clone)]
+pub struct SidecarExit {
+    /// The sidecar's name, its exit, and the reason if the exit doesn't show it.
+    pub cause: Cause,
+    /// Whether it was stopped because its probe had failed.
+    pub failed_probe: bool,
+    /// How long it ran.
+    pub ran: Duration,
+    /// [`Backoff::exits_in_a_row`] before this run.
+    pub earlier_exits: u32,
+}
+
+/// What a sidecar of a running task needs from the agent. The least is the most urgent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SidecarNeed {
+    /// Its probe has failed too often.
+    Stop,
+    /// It has exited, and restarts at this time, in Unix milliseconds.
+    StartAt(u64),
+}
+
+/// Whether containers restart one by one. A limited number of retries counts attempts of the whole task.
+pub fn restarts_separately(policy: &RestartPolicy) -> bool {
+    policy.mode != RestartMode::Never && policy.retries.is_none()
+}
+
+/// Whether the sidecars keep running after this exit of the main container. A shared PID namespace ends with its first process.
+pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) -> bool {
+    let policy = &template.restart;
+    !template.share_processes && restarts_separately(policy) && is_restarted(policy, exit, failed_probe)
+}
+
+/// Decides what becomes of a sidecar that has exited. `None`: its exit ends the task.
+pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<Finished> {
+    let (policy, exit) = (&template.restart, exited.cause.exit);
+    if !is_restarted(policy, &exit, exited.failed_probe) {
+        return exit.success().then_some(Finished { exit, restart: None });
+    }
+    let exits_in_a_row =
+        if is_stable(policy, exited.ran) { 1 } else { exited.earlier_exits.saturating_add(1) };
+    let delay_ms = u64::try_from(delay(policy, exits_in_a_row).as_millis()).unwrap_or(u64::MAX);
+    // A worker that exits once must not take the server beside it out of its service.
+    let serves = template.companions().any(|one| one.name == exited.cause.container && !one.ports.is_empty());
+    let standing = if serves || exited.failed_probe || exits_in_a_row > 1 {
+        let reason = exited.cause.reason.clone().unwrap_or_else(|| describe(&exit));
+        Standing::Unready { why: format!("{reason}; waiting to restart") }
+    } else {
+        Standing::Ready
+    };
+    let restart = Backoff { until_ms: exit.at_ms.saturating_add(delay_ms), exits_in_a_row, standing };
+    restarts_separately(policy).then_some(Finished { exit, restart: Some(restart) })
 }
 
 /// The standing of a task is that of its worst container. The reason names the container.
@@ -59,17 +129,62 @@ impl Instance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::spec::RestartMode;
+    use serde_json::json;
+
+    fn template(restart: &serde_json::Value) -> Template {
+        let server = json!({"name": "server", "image": "x", "ports": [{"port": 80}]});
+        let containers = json!([{"name": "main", "image": "x"}, {"name": "worker", "image": "x"}, server]);
+        serde_json::from_value(json!({"restart": restart, "containers": containers})).unwrap()
+    }
+
+    fn exited(container: &str, code: i32) -> SidecarExit {
+        let exit = Exit { code, signal: 0, oom_killed: false, at_ms: 0 };
+        let cause = Cause { container: container.into(), exit, reason: None };
+        SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits: 0 }
+    }
 
     #[test]
-    fn only_a_companion_that_is_done_leaves_its_task_running() {
-        let ends = |mode| {
-            let policy = RestartPolicy { mode, ..RestartPolicy::default() };
-            [0, 1].map(|code| ends_task(&policy, &Exit { code, signal: 0, oom_killed: false, at_ms: 0 }))
+    fn the_restart_policy_decides_what_an_exit_ends() {
+        for (restart, sidecar, survive) in [
+            (json!({"mode": "always"}), ["restarts", "restarts"], [true, true]),
+            (json!({"mode": "onFailure"}), ["is done", "restarts"], [false, true]),
+            (json!({"mode": "onFailure", "retries": 3}), ["is done", "ends the task"], [false, false]),
+            (json!({"mode": "never"}), ["is done", "ends the task"], [false, false]),
+        ] {
+            let (template, exits) = (template(&restart), [0, 1].map(|code| exited("worker", code)));
+            let outcome = |exited| match after_exit(&template, exited) {
+                Some(Finished { restart: Some(_), .. }) => "restarts",
+                Some(Finished { restart: None, .. }) => "is done",
+                None => "ends the task",
+            };
+            assert_eq!(exits.each_ref().map(outcome), sidecar, "{restart}");
+            assert_eq!(
+                exits.map(|one| sidecars_survive(&template, &one.cause.exit, false)),
+                survive,
+                "{restart}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_waiting_sidecar_makes_its_task_unready_if_it_serves_or_keeps_failing() {
+        let check = |exited: SidecarExit, until_ms, ready| {
+            let backoff = after_exit(&template(&json!({})), &exited).unwrap().restart.unwrap();
+            assert_eq!(
+                (backoff.until_ms, backoff.standing == Standing::Ready),
+                (until_ms, ready),
+                "{exited:?}"
+            );
         };
-        assert_eq!(ends(RestartMode::Always), [true, true]);
-        assert_eq!(ends(RestartMode::OnFailure), [false, true]);
-        assert_eq!(ends(RestartMode::Never), [false, true]);
+        check(exited("worker", 1), 1_000, true);
+        check(exited("server", 1), 1_000, false);
+        check(SidecarExit { failed_probe: true, ..exited("worker", 0) }, 1_000, false);
+        check(SidecarExit { earlier_exits: 2, ..exited("worker", 1) }, 4_000, false);
+        check(
+            SidecarExit { earlier_exits: 2, ran: Duration::from_secs(60), ..exited("worker", 1) },
+            1_000,
+            true,
+        );
     }
 
     #[test]

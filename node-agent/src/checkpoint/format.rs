@@ -18,7 +18,7 @@ use std::io::{Read, Write};
 /// The first bytes of each file.
 pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
 /// The version of the format that is written here, and the only one that is read.
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 /// The most bytes of content that one section may have.
 pub(super) const SECTION_MAX: usize = 64 << 20;
 /// The most bytes of blocks in one section, before they are compressed.

@@ -6,12 +6,11 @@
 
 use super::{remove_file, runtime_id};
 use crate::machine::{Machine, private_dir};
-use agent_core::several::Cause;
+use agent_core::several::{Cause, Finished};
 use anyhow::{Context as _, Result};
 use container_runtime::replace_file_durably;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::task::Exit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt;
@@ -20,6 +19,9 @@ use std::path::{Path, PathBuf};
 
 /// The file in a companion's directory that says that the task runs on without the companion.
 const FINISHED_FILE: &str = "finished.json";
+
+/// The file in a restarted sidecar's directory that says how often the sidecar had exited in a row before.
+const EXITS_FILE: &str = "exits.json";
 
 /// The file in the main container's directory that says which container has ended the task.
 const CAUSE_FILE: &str = "cause.json";
@@ -93,22 +95,32 @@ impl Member {
     }
 
     /// How a companion has ended, if the task runs on without it.
-    pub(crate) fn finished(&self, machine: &Machine) -> Option<Exit> {
+    pub(crate) fn finished(&self, machine: &Machine) -> Option<Finished> {
         self.companion().and_then(|_| read(&file(machine, self, FINISHED_FILE)).ok()?)
     }
 
     /// Notes that the task runs on without this companion.
-    pub(crate) fn note_finished(&self, machine: &Machine, exit: &Exit) -> Result<()> {
+    pub(crate) fn note_finished(&self, machine: &Machine, finished: &Finished) -> Result<()> {
         let path = file(machine, self, FINISHED_FILE);
         // Not synced: this is written during a freeze, and the task doesn't outlive a loss of power.
-        container_runtime::replace_file(&path, &serde_json::to_vec(exit)?)
+        container_runtime::replace_file(&path, &serde_json::to_vec(finished)?)
             .with_context(|| format!("write {}", path.display()))
+    }
+
+    /// How often a sidecar had exited in a row before its present run.
+    pub(crate) fn earlier_exits(&self, machine: &Machine) -> u32 {
+        read(&file(machine, self, EXITS_FILE)).ok().flatten().unwrap_or(0)
+    }
+
+    /// Records [`Member::earlier_exits`], from which the next backoff follows.
+    pub(crate) fn note_earlier_exits(&self, machine: &Machine, exits: u32) -> Result<()> {
+        write(&file(machine, self, EXITS_FILE), &exits)
     }
 }
 
-/// Whether a name of the runtime is that of a companion.
-pub(crate) fn is_companion(name: &str) -> bool {
-    name.split_once('.').is_some_and(|(instance, _)| instance.parse::<InstanceId>().is_ok())
+/// The instance that a container of the runtime belongs to, be it the main container or not.
+pub(crate) fn instance_of(name: &str) -> Option<InstanceId> {
+    name.split('.').next()?.parse().ok()
 }
 
 /// All members of an instance, the main container first.
@@ -168,11 +180,11 @@ fn list_file(machine: &Machine, id: &InstanceId) -> PathBuf {
     list_dir(machine).join(id.to_string())
 }
 
-fn file(machine: &Machine, id: &impl ContainerName, name: &str) -> PathBuf {
+pub(super) fn file(machine: &Machine, id: &impl ContainerName, name: &str) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join(name)
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes.with_context(|| format!("read {}", path.display()))?,
@@ -180,7 +192,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     serde_json::from_slice(&bytes).with_context(|| format!("understand {}", path.display()))
 }
 
-fn write(path: &Path, value: &impl Serialize) -> Result<()> {
+pub(super) fn write(path: &Path, value: &impl Serialize) -> Result<()> {
     replace_file_durably(path, &serde_json::to_vec(value)?)
         .with_context(|| format!("write {}", path.display()))
 }

@@ -17,7 +17,7 @@ pub(crate) use dump::{criu_logs, dump_dir, dump_room, forget_dump, fresh_dir};
 pub(crate) use generation::{first_generation, next_generation};
 pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
 pub(crate) use members::{
-    ContainerName, Member, active, cause, forget_members, is_companion, members, note_cause, note_members,
+    ContainerName, Member, active, cause, forget_members, instance_of, members, note_cause, note_members,
 };
 pub(crate) use registry::Registry;
 pub(crate) use shim::{find, live, runtime_id};

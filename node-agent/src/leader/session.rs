@@ -59,7 +59,12 @@ pub(crate) async fn keep(agent: Agent, news: News) {
 
 async fn attach(agent: &Agent, search: &mut Search, news: News) -> Result<Session> {
     let hello = (agent.machine.config.name.clone(), agent.machine.about.clone());
-    let volumes = agent.machine.blocking(|machine| Ok(stored_volumes(machine))).await?;
+    let volumes = agent.machine.blocking(stored_volumes).await;
+    // The list only adds volumes to the log, so a node with a bad disk still connects, and can be drained.
+    let volumes = volumes.unwrap_or_else(|error| {
+        agent.node.warn("VolumesUnreadable", format!("failed to list this node's volumes: {error:#}"));
+        BTreeMap::new()
+    });
     let volumes = volumes.into_iter().map(|(dir, size_bytes)| (dir.into(), size_bytes)).collect();
     let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };
     let Attached { scheduler, say, hear } = search.attach(hello, WELCOME_TIMEOUT).await?;

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! main container made, waits -> init containers, one by one -> other companions start -> main container starts
-//! main container ends -> the companions are stopped -> the task has ended
-//! a companion ends -> it has finished, and the task runs on; or the main container is stopped, with the companion as the cause
+//! main container exits -> it restarts beside the sidecars (`restart`); or they are stopped, and the task has ended
+//! a sidecar exits -> it restarts, or is done, and the task runs on; or the main container is stopped, with the sidecar as the cause
 //! ```
 
 use super::sandbox::used_ids;
@@ -13,19 +13,21 @@ use super::watch::{Ended, listen, lost};
 use super::{Life, lease, model_exit};
 use crate::handle::Message;
 use crate::instance::{ContainerName, Member, active, cause, live, members, note_cause, runtime_id};
-use crate::machine::Machine;
+use crate::machine::{Machine, private_dir};
 use crate::probe::{Examiner, Turns, recall, standing, until_ready};
-use agent_core::Event;
 use agent_core::health::Standing;
-use agent_core::several::{Cause, ends_task};
+use agent_core::several::{Cause, Finished, SidecarExit, SidecarNeed, after_exit, sidecars_survive};
+use agent_core::{Event, Instance};
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::Shares;
 use container_image::Files;
 use container_runtime::{Adopted, Container, Event as ShimEvent, Phase, Process, ProcessId, Role, State};
+use dray_model::Desired;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::several::ContainerStatus;
 use dray_model::spec::Template;
+use dray_model::task::Exit;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -47,7 +49,6 @@ pub(super) fn join(plans: &mut [Plan], template: &Template) -> Result<()> {
         bundle.idmap = main.bundle.idmap;
         let shares = if template.share_processes && !*is_init { Shares::Processes } else { Shares::Network };
         bundle.role = Role::Companion { main: main.bundle.instance.clone(), shares };
-        bundle.link = None;
     }
     Ok(())
 }
@@ -62,10 +63,11 @@ pub(super) async fn start(life: &Life, task: &TaskAssignment, mut plans: Vec<Pla
     Ok(())
 }
 
-async fn start_one(life: &Life, task: &TaskAssignment, Plan { member, is_init, bundle }: Plan) -> Result<()> {
+async fn start_one(life: &Life, task: &TaskAssignment, plan: Plan) -> Result<()> {
+    let (member, is_init) = (plan.member.clone(), plan.is_init);
     let lease = lease(life, task).await?;
     let start = move |machine: &Machine| {
-        let container = machine.runtime.create(&bundle)?;
+        let container = plan.create(machine)?;
         container.lease(lease)?;
         container.start()?;
         Ok(container)
@@ -84,7 +86,7 @@ async fn wait_for(life: &Life, member: Member, container: &Container, own: &Task
     let (id, is_init) = (member.instance.clone(), own.template.container().init);
     life.node.tell(Message::Containers(id.clone())).await;
     let (tell, ended) = oneshot::channel();
-    listen(member.clone(), container, Run::now(life, &id)?, |_, ended| drop(tell.send(ended)))?;
+    listen(member.clone(), container, Run::now(life, &member)?, |_, ended| drop(tell.send(ended)))?;
     // A task that is starting doesn't move, so the probe needn't take turns with a move.
     let examiner = Examiner::new(&life.machine, &life.node, &Turns::default());
     let (exit, reason) = tokio::select! {
@@ -94,7 +96,7 @@ async fn wait_for(life: &Life, member: Member, container: &Container, own: &Task
     };
     let note = move |machine: &Machine| {
         if exit.success() && is_init {
-            return member.note_finished(machine, &exit);
+            return member.note_finished(machine, &Finished { exit, restart: None });
         }
         anyhow::ensure!(!exit.success(), "has ended before it was ready");
         let cause =
@@ -110,13 +112,19 @@ async fn wait_for(life: &Life, member: Member, container: &Container, own: &Task
 pub(crate) fn watch_companions(life: &Life, id: &InstanceId) -> Result<()> {
     for member in active(&life.machine, id)?.into_iter().skip(1) {
         match life.machine.runtime.adopt(&runtime_id(&member))? {
-            Adopted::Live(container, _) => drop(watch_companion(life, member, &container)?),
+            Adopted::Live(container, state) => {
+                watch_companion(life, member, &container)?;
+                // An earlier agent has died during this sidecar's restart. The exit leads to another one.
+                if state.phase == Phase::Created {
+                    container.kill_all()?;
+                }
+            }
             Adopted::Dead(state) => {
                 let ended = state
                     .and_then(|state| state.exit)
                     .map_or((lost(), None), |exit| (model_exit(&exit), exit.error));
-                let run = Run::now(life, id)?;
-                tokio::task::spawn_blocking(move || run.companion_ended(&member, ended));
+                let run = Run::now(life, &member)?;
+                tokio::task::spawn_blocking(move || run.companion_ended(ended));
             }
         }
     }
@@ -129,8 +137,8 @@ pub(crate) fn watch_companion(
     member: Member,
     container: &Container,
 ) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
-    let run = Run::now(life, &member.instance)?;
-    listen(member.clone(), container, run, move |run, ended| run.companion_ended(&member, ended))
+    let run = Run::now(life, &member)?;
+    listen(member, container, run, Run::companion_ended)
 }
 
 /// Kills the companions of a main container that doesn't run.
@@ -141,13 +149,38 @@ pub(crate) fn kill_companions(machine: &Machine, id: &InstanceId) {
     }
 }
 
+/// Gives sidecars that have outlived their main container the grace period, if their task is being stopped.
+pub(super) async fn stop_survivors(life: &Life, id: &InstanceId) -> Result<()> {
+    let is_stopped = life.node.task(id).is_ok_and(|task| task.desired == Desired::Stop);
+    if life.survivors.take(id).is_some() && is_stopped {
+        let run = Run::now(life, &Member::main(id))?;
+        tokio::task::spawn_blocking(move || run.stop_companions()).await?;
+    }
+    Ok(())
+}
+
 /// How a task has ended: as the companion that has ended it, or else as its main container.
 pub(crate) fn task_exit(machine: &Machine, id: &InstanceId, main: Ended) -> Ended {
     cause(machine, id).map_or(main, |cause| (cause.exit, Some(cause.to_string())))
 }
 
+/// Updates what the node task knows of a task's several containers.
+pub(crate) fn see_containers(machine: &Machine, id: &InstanceId, instance: &mut Instance) {
+    instance.see_containers(statuses(machine, id));
+    let need = |(member, status): (Member, &ContainerStatus)| {
+        let need = match member.finished(machine) {
+            Some(finished) => SidecarNeed::StartAt(finished.restart?.until_ms),
+            None if status.running && recall(machine, &member)?.restarts_alone => SidecarNeed::Stop,
+            None => return None,
+        };
+        Some((member.name, need))
+    };
+    let all = members(machine, id).into_iter().flatten().zip(&instance.containers);
+    instance.sidecar_needs = all.skip(1).filter_map(need).collect();
+}
+
 /// The state of each container by the records of the shims. Empty for a task with one container.
-pub(crate) fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
+fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
     let status = |member: Member| {
         let state = recorded(machine, &member);
         let is_there =
@@ -159,7 +192,8 @@ pub(crate) fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatu
             running && recall(machine, &member).is_some_and(|known| known.standing == Standing::Ready);
         // A main container that was killed after a failed init container has never run.
         let has_run = |state: &State| state.started_at_ms.is_some() || cause(machine, id).is_none();
-        let last_exit = member.finished(machine).or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
+        let finished = member.finished(machine).map(|finished| finished.exit);
+        let last_exit = finished.or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
         ContainerStatus { name: member.name, running, ready, last_exit }
     };
     members(machine, id).into_iter().filter(|all| all.len() > 1).flatten().map(status).collect()
@@ -169,24 +203,44 @@ fn recorded(machine: &Machine, id: &impl ContainerName) -> Option<State> {
     machine.runtime.last_state(&runtime_id(id)).ok()?
 }
 
-/// One run of a task, as a watching thread knows it. After a restart the containers have the same names again; a thread that
-/// is late must leave those alone.
+/// One run of a container, as a watching thread knows it. After a restart the container has the same name again; a thread that
+/// is late must leave that one alone.
 pub(super) struct Run {
     life: Life,
+    member: Member,
     id: InstanceId,
-    /// The main container's shim. `None` for a task with one container.
+    has_companions: bool,
+    /// The container's shim, if the task has several containers and this one has a record.
     shim: Option<ProcessId>,
 }
 
 impl Run {
-    pub(super) fn now(life: &Life, id: &InstanceId) -> Result<Run> {
-        let has_companions = members(&life.machine, id)?.len() > 1;
-        let main = if has_companions { life.machine.runtime.last_state(&runtime_id(id))? } else { None };
-        Ok(Run { life: life.clone(), id: id.clone(), shim: main.map(|state| state.shim) })
+    pub(super) fn now(life: &Life, member: &Member) -> Result<Run> {
+        let has_companions = members(&life.machine, &member.instance)?.len() > 1;
+        let own = if has_companions { life.machine.runtime.last_state(&runtime_id(member))? } else { None };
+        let (id, shim) = (member.instance.clone(), own.map(|state| state.shim));
+        Ok(Run { life: life.clone(), member: member.clone(), id, has_companions, shim })
     }
 
     pub(super) fn has_companions(&self) -> bool {
-        self.shim.is_some()
+        self.has_companions
+    }
+
+    /// Stops the sidecars of a main container that has exited, unless it will restart beside them.
+    pub(super) fn main_exited(&self, exit: &Exit) {
+        let machine = &self.life.machine;
+        let survive = self.has_companions
+            && cause(machine, &self.id).is_none()
+            && self.life.node.task(&self.id).is_ok_and(|task| {
+                task.desired == Desired::Run
+                    && sidecars_survive(&task.template, exit, standing(machine, &self.id).is_ill())
+            });
+        if survive {
+            self.life.survivors.put(&self.id, ());
+        } else {
+            self.life.survivors.take(&self.id);
+            self.stop_companions();
+        }
     }
 
     /// Tells the node task that the task has all of its memory, unless one of several containers still lacks some.
@@ -201,8 +255,8 @@ impl Run {
     }
 
     /// Stops the companions of a main container that has ended, and waits for their ends.
-    pub(super) fn stop_companions(&self) {
-        if self.main().is_some()
+    fn stop_companions(&self) {
+        if self.is_current()
             && let Err(error) = active(&self.life.machine, &self.id).and_then(|all| self.stop(&all[1..]))
         {
             tracing::warn!(instance = %self.id, "stop the task's other containers: {error:#}");
@@ -210,37 +264,69 @@ impl Run {
         }
     }
 
-    fn companion_ended(&self, member: &Member, ended: Ended) {
-        if let Err(error) = self.try_companion_ended(member, ended) {
-            tracing::warn!(instance = %member, "act on the end of the container: {error:#}");
+    fn companion_ended(&self, (exit, reason): Ended) {
+        let machine = &self.life.machine;
+        if !self.is_current() {
+            return;
+        }
+        let started_at_ms = recorded(machine, &self.member).and_then(|state| state.started_at_ms);
+        let failed_probe = recall(machine, &self.member).filter(|record| record.restarts_alone);
+        let why = failed_probe.as_ref().and_then(|record| record.standing.why_not()).map(str::to_owned);
+        self.sidecar_exited(SidecarExit {
+            cause: Cause { container: self.member.name.clone(), exit, reason: why.or(reason) },
+            failed_probe: failed_probe.is_some(),
+            ran: Duration::from_millis(started_at_ms.map_or(0, |at_ms| exit.at_ms.saturating_sub(at_ms))),
+            earlier_exits: self.member.earlier_exits(machine),
+        });
+    }
+
+    /// Records that the task runs on without the sidecar, or ends the task.
+    pub(super) fn sidecar_exited(&self, exited: SidecarExit) {
+        let task =
+            self.life.node.task(&self.id).ok().filter(|_| cause(&self.life.machine, &self.id).is_none());
+        let handled = match task.and_then(|task| after_exit(&task.template, &exited)) {
+            // Without the record nobody would restart the sidecar, so the whole task restarts.
+            Some(finished) => {
+                self.run_on(&finished).or_else(|error| self.end_task(exited.cause).and(Err(error)))
+            }
+            None => self.end_task(exited.cause),
+        };
+        if let Err(error) = handled {
+            tracing::warn!(instance = %self.member, "failed to handle the sidecar's exit: {error:#}");
         }
     }
 
-    fn try_companion_ended(&self, member: &Member, (exit, reason): Ended) -> Result<()> {
+    fn run_on(&self, finished: &Finished) -> Result<()> {
         let machine = &self.life.machine;
-        let Some(main) = self.main().filter(|main| main.exit.is_none()) else { return Ok(()) };
-        if self.life.node.task(&self.id).is_ok_and(|task| !ends_task(&task.template.restart, &exit)) {
-            member.note_finished(machine, &exit)?;
-            self.tell(Event::Examined(standing(machine, &self.id)));
-            self.tell_filled();
-            return Ok(());
+        if self.shim.is_none() {
+            // A restart has removed the old container, and failed to create the new one.
+            private_dir(&machine.runtime.instance_dir(&runtime_id(&self.member)))?;
         }
+        self.member.note_finished(machine, finished)?;
+        self.tell(Event::Examined(standing(machine, &self.id)));
+        self.tell_filled();
+        Ok(())
+    }
+
+    fn end_task(&self, cause: Cause) -> Result<()> {
+        let machine = &self.life.machine;
+        let Some(main) = recorded(machine, &self.id).filter(|main| main.exit.is_none()) else {
+            return Ok(());
+        };
         // If processes are shared, an init that ends kills the companions before its own end is known. It has no namespaces by then.
         let main_lives =
             main.init.and_then(|init| Process::open(init).ok()?).is_some_and(|init| init.network().is_ok());
-        let cause = Cause { container: member.name.clone(), exit, reason };
         let noted = if main_lives { note_cause(machine, &self.id, &cause) } else { Ok(()) };
         self.stop(&[Member::main(&self.id)]).and(noted)
     }
 
     /// Asks containers to end, and kills them after the grace period. A task that isn't this node's gets no grace.
-    fn stop(&self, members: &[Member]) -> Result<()> {
+    pub(super) fn stop(&self, members: &[Member]) -> Result<()> {
         let (machine, task) = (&self.life.machine, self.life.node.task(&self.id).ok());
         let deadline = Instant::now() + task.as_ref().map_or(Duration::ZERO, |task| task.template.stop_grace);
         let mut asked = Vec::new();
         for member in members {
-            let Some((container, state)) = live(machine, member).ok().filter(|_| self.main().is_some())
-            else {
+            let Some((container, state)) = live(machine, member).ok().filter(|_| self.is_current()) else {
                 continue;
             };
             let Some(init) = state.init.map_or(Ok(None), Process::open)? else { continue };
@@ -267,10 +353,9 @@ impl Run {
         Ok(())
     }
 
-    /// The record of the main container, if the task has companions and this run is still its present one.
-    fn main(&self) -> Option<State> {
-        let shim = self.shim?;
-        recorded(&self.life.machine, &self.id).filter(|state| state.shim == shim)
+    /// Whether the task has several containers, and this run is still the container's present one.
+    fn is_current(&self) -> bool {
+        self.has_companions && recorded(&self.life.machine, &self.member).map(|state| state.shim) == self.shim
     }
 
     fn tell(&self, event: Event) {

@@ -10,6 +10,7 @@ mod making;
 mod network;
 mod pause;
 mod remove;
+mod restart;
 mod sandbox;
 mod start;
 mod stop;
@@ -18,11 +19,12 @@ mod watch;
 pub(crate) use adjust::adjust;
 pub(crate) use bounded::keep_bounded;
 pub(crate) use check::check;
-pub(crate) use companions::{kill_companions, statuses, watch_companion, watch_companions};
+pub(crate) use companions::{kill_companions, see_containers, watch_companion, watch_companions};
 pub(crate) use lease::{lease, renew};
 pub(crate) use network::{Packets, connect, give_back, init_of, let_ping};
 pub(crate) use pause::{pause, recall_pause, unpause};
 pub(crate) use remove::remove;
+pub(crate) use restart::{restart_sidecar, stop_sidecar};
 pub(crate) use start::{prepare, start};
 pub(crate) use stop::stop;
 pub(crate) use watch::{model_exit, watch, watch_when};
@@ -54,6 +56,8 @@ pub(crate) struct Life {
     reach: Reach,
     /// The threads that make something for an instance.
     pub(crate) making: Registry<TaskTracker>,
+    /// The instances whose main container has exited, and whose sidecars this agent has left running and still watches.
+    survivors: Registry<()>,
     /// The packets of containers that have been restored and don't run yet.
     pub(crate) packets: Registry<Packets>,
 }
@@ -69,6 +73,7 @@ impl Life {
             source: source.clone(),
             reach: reach.clone(),
             making: Registry::default(),
+            survivors: Registry::default(),
             packets: Registry::default(),
         }
     }

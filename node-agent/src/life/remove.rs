@@ -1,6 +1,7 @@
 //! Removes instances: their processes, mounts, cgroups, network and directories.
 
 use super::Life;
+use super::companions::stop_survivors;
 use super::network::give_back;
 use crate::failpoint;
 use crate::instance::{
@@ -32,6 +33,7 @@ const REMOVE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) async fn remove(life: &Life, id: &InstanceId) -> Event {
     let cleared = async {
         failpoint::reach(&life.machine.config.name, "removing").await?;
+        stop_survivors(life, id).await?;
         clear(life, id, Rest::Discard).await
     };
     match cleared.await {
@@ -49,6 +51,7 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
     // If a CRIU holds the container's processes for a move, it must let go first.
     send::kill(&life.source, id).await?;
     life.making.ended(id).await;
+    life.survivors.take(id);
     let (name, secrets) = (id.clone(), life.secrets.clone());
     life.machine
         .blocking(move |machine| {
@@ -74,7 +77,8 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
     Ok(())
 }
 
-fn delete(machine: &Machine, member: &Member, rest: Rest) -> Result<()> {
+/// Removes one container.
+pub(super) fn delete(machine: &Machine, member: &Member, rest: Rest) -> Result<()> {
     let previous = previous_log_dir(machine, member);
     let current = log_dir(machine, member);
     match rest {

@@ -5,6 +5,7 @@ use super::companions::{self, kill_companions, watch_companions};
 use super::lease::lease;
 use super::network::{connect, init_of, let_ping};
 use super::remove::{Rest, clear};
+use super::restart::{restart_main, surviving_sidecar};
 use super::{Life, watch_when};
 use crate::instance::{Contents, Member, criu_logs, dump_dir, fresh_dir, note_members, runtime_id};
 use crate::machine::{Machine, searchable_dir};
@@ -12,12 +13,12 @@ use crate::{failpoint, images};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::restore::Connections;
 use container_checkpoint::verify::Verify;
-use container_runtime::{Bundle, RestoreOrder};
+use container_runtime::{Bundle, Container, RestoreOrder};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use tokio::sync::oneshot;
 
-/// Makes a container from its image and runs it. What is left of an earlier run is removed first. The container's end
+/// Makes a container from its image and runs it. What is left of an earlier run is removed first, except running sidecars. The container's end
 /// is told only after `told` has come.
 pub(crate) async fn start(
     life: &Life,
@@ -25,10 +26,13 @@ pub(crate) async fn start(
     task: &TaskAssignment,
     told: oneshot::Receiver<()>,
 ) -> Result<()> {
+    if let Some(sidecar) = surviving_sidecar(life, id).await? {
+        return restart_main(life, &sidecar, task, told).await;
+    }
     clear(life, id, Rest::Keep).await?;
     let mut others = plans(life, id, task, Contents::Here).await?;
-    let made = others.remove(0).bundle;
-    let container = life.make(id, move |machine| Ok(machine.runtime.create(&made)?)).await?;
+    let main = others.remove(0);
+    let container = life.make(id, move |machine| main.create(machine)).await?;
     let init = init_of(&life.machine, &container).await?;
     connect(&life.machine, id, task.ip, &init).await?;
     let_ping(&life.machine, init).await;
@@ -63,8 +67,21 @@ pub(super) struct Plan {
     pub(super) bundle: Bundle,
 }
 
+impl Plan {
+    /// Creates the container. It waits to be started.
+    pub(super) fn create(&self, machine: &Machine) -> Result<Container> {
+        let container = machine.runtime.create(&self.bundle)?;
+        Ok(container)
+    }
+}
+
 /// Fetches the images of all containers, and makes their bundles. The main container comes first.
-async fn plans(life: &Life, id: &InstanceId, task: &TaskAssignment, contents: Contents) -> Result<Vec<Plan>> {
+pub(super) async fn plans(
+    life: &Life,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    contents: Contents,
+) -> Result<Vec<Plan>> {
     let mut plans = Vec::new();
     for (member, own) in Member::all_of(id, task) {
         let made = async {
@@ -73,7 +90,8 @@ async fn plans(life: &Life, id: &InstanceId, task: &TaskAssignment, contents: Co
             bundle(life, &member, &own, layers, contents).await
         };
         let bundle = made.await.map_err(|error| member.blame(error))?;
-        plans.push(Plan { member, is_init: own.template.container().init, bundle });
+        let container = own.template.container();
+        plans.push(Plan { member, is_init: container.init, bundle });
     }
     if plans.len() == 1 {
         return Ok(plans);
@@ -119,7 +137,8 @@ pub(crate) async fn prepare(
             .make(id, move |machine| {
                 searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
                 fresh_dir(&order.images_dir)?;
-                Ok(machine.runtime.prepare_restore(&made, &order)?)
+                let container = machine.runtime.prepare_restore(&made, &order)?;
+                Ok(container)
             })
             .await?;
         ensure!(container.instance() == &runtime_id(&member), "the shim names another instance");

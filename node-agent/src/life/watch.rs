@@ -43,12 +43,12 @@ pub(crate) fn watch_when(
     id: InstanceId,
     container: &Container,
 ) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
-    let run = Run::now(&life, &id)?;
+    let run = Run::now(&life, &Member::main(&id))?;
     listen(Member::main(&id), container, run, move |run, ended| {
         if told.blocking_recv().is_err() {
             return;
         }
-        run.stop_companions();
+        run.main_exited(&ended.0);
         let (exit, reason) = task_exit(&life.machine, &id, ended);
         let stable = stable(&life, &id);
         Handle::current().block_on(life.node.happened(&id, Event::Exited { exit, stable, reason }));

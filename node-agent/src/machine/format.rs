@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 /// The format that this agent reads and writes. Raise it when an agent would misread what its predecessor has left.
-const FORMAT: &str = "2";
+const FORMAT: &str = "3";
 /// The format of a directory that was used before formats were recorded.
 const UNRECORDED: &str = "1";
 
@@ -53,13 +53,16 @@ mod tests {
 
     #[test]
     fn another_format_is_refused_and_left_untouched() {
-        for (recorded, named) in [(None, "format 1,"), (Some("3\n"), "format 3,")] {
+        for (recorded, named) in [(None, "format 1,"), (Some("9\n"), "format 9,")] {
             let dir = tempfile::tempdir().unwrap();
             let file = dir.path().join("format");
             fs::create_dir(dir.path().join("ledger")).unwrap();
             recorded.inspect(|text| fs::write(&file, text).unwrap());
             let refused = ensure_supported(dir.path()).unwrap_err().to_string();
-            assert!(refused.contains(named) && refused.contains("only format 2"), "{refused}");
+            assert!(
+                refused.contains(named) && refused.contains(&format!("only format {FORMAT}")),
+                "{refused}"
+            );
             assert_eq!(fs::read_to_string(&file).ok().as_deref(), recorded);
         }
     }

@@ -7,8 +7,8 @@
 use super::Parts;
 use crate::clock::unix_ms;
 use crate::handle::Message;
-use crate::instance::{active, cause, find, is_companion, runtime_id};
-use crate::life::{kill_companions, model_exit, recall_pause, statuses, watch, watch_companions};
+use crate::instance::{active, cause, find, instance_of, runtime_id};
+use crate::life::{kill_companions, model_exit, recall_pause, see_containers, watch, watch_companions};
 use crate::machine::Machine;
 use crate::probe::standing;
 use crate::receive::fetch;
@@ -36,12 +36,12 @@ const SILENT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Looks at every instance on this node.
 pub(crate) async fn adopt(parts: &Parts, assignment: &Assignment) -> Result<Observed> {
-    let mut ids = Vec::new();
+    // Sidecars count too: an agent may have died while it replaced their main container.
+    let mut ids = BTreeSet::new();
     for name in parts.life.machine.runtime.list().context("list the containers")? {
-        match name.as_str().parse::<InstanceId>() {
-            Ok(id) => ids.push(id),
-            Err(_) if is_companion(name.as_str()) => {}
-            Err(_) => tracing::warn!("leave the container {name} alone: its name is not that of an instance"),
+        match instance_of(name.as_str()) {
+            Some(id) => ids.extend([id]),
+            None => tracing::warn!("leave the container {name} alone: its name is not that of an instance"),
         }
     }
     let instances = join_all(ids.iter().map(|id| look(parts, id, assignment))).await;
@@ -74,7 +74,7 @@ pub(crate) async fn look(parts: &Parts, id: &InstanceId, assignment: &Assignment
             };
         }
     }
-    instance.see_containers(statuses(machine, id));
+    see_containers(machine, id, &mut instance);
     tracing::info!(instance = %id, stage = ?instance.stage, "adopted");
     instance
 }

@@ -148,7 +148,7 @@ impl Node {
         let is_alone =
             self.page.assignment.tasks.get(&id.task).is_some_and(|task| task.template.containers.len() == 1);
         if let Some(instance) = self.observed.instances.get_mut(id).filter(|_| !is_alone) {
-            instance.see_containers(life::statuses(&self.machine, id));
+            life::see_containers(&self.machine, id, instance);
         }
     }
 

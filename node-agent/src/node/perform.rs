@@ -30,6 +30,8 @@ pub(crate) fn name(action: &Action) -> &'static str {
     match action {
         Action::Start(_) => "start",
         Action::Stop { .. } => "stop",
+        Action::StopSidecar(_) => "stop a sidecar",
+        Action::StartSidecar(..) => "restart a sidecar",
         Action::Remove => "remove",
         Action::Pause => "pause",
         Action::Unpause => "unpause",
@@ -64,6 +66,14 @@ pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel
                     Event::InitFailed,
                 )),
             }
+        }
+        Action::StopSidecar(name) => {
+            cancel.run_until_cancelled(life::stop_sidecar(&parts.life, &id, &name)).await;
+            Some(Event::SidecarHandled)
+        }
+        Action::StartSidecar(task, name) => {
+            cancel.run_until_cancelled(life::restart_sidecar(&parts.life, &id, &task, &name)).await;
+            Some(Event::SidecarHandled)
         }
         Action::Prepare(migration) => {
             cancellable(&cancel, life::prepare(&parts.life, &id, &migration.task, Connections::Keep))

@@ -25,6 +25,7 @@ use crate::instance::Member;
 use crate::machine::Machine;
 use agent_core::Event;
 use agent_core::health::{Checkup, Failure, Probes, Record, Role, Run, Standing};
+use agent_core::several::restarts_separately;
 use anyhow::Result;
 use container_image::Healthcheck;
 use dray_model::assignment::TaskAssignment;
@@ -103,11 +104,19 @@ fn begin(examiner: Examiner, id: InstanceId) -> DropGuard {
 /// The checkup of a container that has just begun to run. An error of its image is shown when it is asked.
 pub(crate) async fn admit(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Standing {
     let mut all = Standing::Ready;
-    for (member, own) in asked(id, task) {
-        let probes = probes(machine, &own).await.unwrap_or_default();
-        all = note(machine, &member, &Checkup::begin(unix_ms()), &probes);
+    // A sidecar that has outlived its main container still has its results.
+    let is_new =
+        |member: &Member| member.is_main() || task.restore.is_some() || recall(machine, member).is_none();
+    for (member, own) in asked(id, task).filter(|(member, _)| is_new(member)) {
+        all = admit_one(machine, &member, &own).await;
     }
     all
+}
+
+/// Resets the probe results of one container. `own` has only this container. Returns the task's standing.
+pub(crate) async fn admit_one(machine: &Machine, member: &Member, own: &TaskAssignment) -> Standing {
+    let probes = probes(machine, own).await.unwrap_or_default();
+    note(machine, member, &Record::new(&Checkup::begin(unix_ms()), &probes, false))
 }
 
 /// Asks a container of a task that is starting until it is ready. Fails when its probe has failed too often.
@@ -135,10 +144,9 @@ fn asked(id: &InstanceId, task: &TaskAssignment) -> impl Iterator<Item = (Member
 }
 
 /// Keeps the checkup of one container. Returns what follows for its task.
-fn note(machine: &Machine, member: &Member, checkup: &Checkup, probes: &Probes) -> Standing {
-    let own = checkup.standing(probes);
-    remember(machine, member, &Record { checkup: checkup.clone(), standing: own.clone() });
-    record::standing_with(machine, &member.instance, Some((member, &own)))
+fn note(machine: &Machine, member: &Member, record: &Record) -> Standing {
+    remember(machine, member, record);
+    record::standing_with(machine, &member.instance, Some((member, &record.standing)))
 }
 
 /// The probes of a task: those of its manifest, or else that of its image.
@@ -186,6 +194,7 @@ async fn examine(examiner: &Examiner, id: &InstanceId) -> Result<()> {
 /// Asks a container again and again, and tells the node task what follows.
 async fn examine_one(examiner: &Examiner, id: &Member, task: TaskAssignment) -> Result<()> {
     let probes = probes(&examiner.machine, &task).await?;
+    let separately = !id.is_main() && restarts_separately(&task.template.restart);
     let known = recall(&examiner.machine, id);
     let mut checkup = known.map_or_else(|| Checkup::resume(unix_ms()), |known| known.checkup);
     let mut all: Vec<Due> = [Role::Ready, Role::Live]
@@ -212,7 +221,7 @@ async fn examine_one(examiner: &Examiner, id: &Member, task: TaskAssignment) -> 
         checkup.hear(due.role, &due.probe, answer, unix_ms());
         due.at = asked_at + checkup.pause(due.role, &due.probe, unix_ms());
         if checkup != before {
-            let standing = note(&examiner.machine, id, &checkup, &probes);
+            let standing = note(&examiner.machine, id, &Record::new(&checkup, &probes, separately));
             examiner.node.happened(&id.instance, Event::Examined(standing)).await;
         }
     }

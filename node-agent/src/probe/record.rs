@@ -1,6 +1,6 @@
 //! What the probes of a container have come to, in a file beside the container's shim.
 
-use crate::instance::{ContainerName, Member, active, runtime_id};
+use crate::instance::{ContainerName, Member, members, runtime_id};
 use crate::machine::Machine;
 use agent_core::health::{Record, Standing};
 use agent_core::several::worst;
@@ -53,8 +53,16 @@ pub(super) fn standing_with(
         Some((whose, standing)) if whose.number == member.number => standing.clone(),
         Some(_) | None => recall(machine, member).map(|record| record.standing).unwrap_or_default(),
     };
-    match active(machine, id).unwrap_or_else(|_| vec![Member::main(id)]).as_slice() {
-        [only] => of(only),
-        all => worst(all.iter().map(|member| (member.name.clone(), of(member)))),
+    let all = members(machine, id).unwrap_or_else(|_| vec![Member::main(id)]);
+    let standings = all.iter().filter_map(|member| {
+        let standing = match member.finished(machine) {
+            Some(finished) => finished.restart?.standing,
+            None => of(member),
+        };
+        Some((member.name.clone(), standing))
+    });
+    match standings.collect::<Vec<_>>().as_slice() {
+        [(_, only)] => only.clone(),
+        several => worst(several.iter().cloned()),
     }
 }

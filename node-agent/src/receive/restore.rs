@@ -191,8 +191,8 @@ impl Ready {
                 .companions
                 .get(&member.name)
                 .with_context(|| format!("the source has no container {}", member.name))?;
-            if let Some(exit) = &said.finished {
-                member.note_finished(machine, exit)?;
+            if let Some(finished) = &said.finished {
+                member.note_finished(machine, finished)?;
                 // Its CRIU needn't wait any longer. An init container has neither a shim nor a CRIU here.
                 let _none = live(machine, &member).map(|(container, _)| container.release());
                 continue;

@@ -79,14 +79,14 @@ fn may_write(agent: &Agent, member: &Member) -> bool {
     };
     let state = agent.machine.runtime.last_state(&runtime_id(member)).ok().flatten();
     let runs = state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
-    let own = state
-        .and_then(|state| state.exit)
-        .map(|exit| model_exit(&exit))
-        .or_else(|| member.finished(&agent.machine));
+    let finished = member.finished(&agent.machine);
+    let restarts = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
+    let own =
+        state.and_then(|state| state.exit).map(|exit| model_exit(&exit)).or(finished.map(|one| one.exit));
     // After a failed init container the others never begin.
     let exit = cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
     let ill = standing(&agent.machine, id).is_ill();
-    restart.is_some_and(|restart| exit.is_none_or(|exit| is_restarted(&restart, &exit, ill)))
+    restart.is_some_and(|restart| restarts || exit.is_none_or(|exit| is_restarted(&restart, &exit, ill)))
 }
 
 /// Sends the lines that a request asks for. If the log is followed, this goes on as long as `may_grow` says that more

@@ -7,10 +7,10 @@
 use super::coding::unpack;
 use super::{CHUNK_BYTES, Item, Outbox};
 use agent_core::health::Record;
+use agent_core::several::Finished;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use container_network::Flow;
-use dray_model::task::Exit;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,7 +40,7 @@ pub(crate) struct CompanionNote {
     /// What the container's probes have said.
     pub(crate) health: Option<Record>,
     /// How the container has ended, if the task runs on without it. Then only its logs are sent.
-    pub(crate) finished: Option<Exit>,
+    pub(crate) finished: Option<Finished>,
 }
 
 /// The checksums of the trees and volumes, by the names of their archives.

@@ -12,6 +12,7 @@ mod adopted;
 mod health;
 mod lending;
 mod pausing;
+mod sidecars;
 mod taking;
 
 fn template() -> Template {

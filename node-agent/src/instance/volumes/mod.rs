@@ -131,11 +131,19 @@ pub(crate) fn home(machine: &Machine, dir: &VolumeDir) -> Home {
 }
 
 /// The size in bytes of each complete volume or replica on this node's disk, by directory.
-pub(crate) fn stored_volumes(machine: &Machine) -> BTreeMap<VolumeDir, u64> {
-    // There is no such directory before the first volume.
-    let entries = machine.config.data_dir.join("volumes").read_dir().into_iter().flatten().flatten();
-    let dirs = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<VolumeDir>().ok());
-    dirs.filter_map(|dir| Some((dir.clone(), home(machine, &dir).image().metadata().ok()?.len()))).collect()
+pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, u64>> {
+    let mut stored = BTreeMap::new();
+    for (name, _) in entries(&machine.config.data_dir.join("volumes"))? {
+        let Ok(dir) = name.parse::<VolumeDir>() else { continue };
+        let image = home(machine, &dir).image();
+        match image.metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            found => {
+                stored.insert(dir, found.with_context(|| format!("inspect {}", image.display()))?.len());
+            }
+        }
+    }
+    Ok(stored)
 }
 
 /// Where the volumes of an instance are noted. That an instance is noted here means that it may use them.
@@ -179,6 +187,8 @@ fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Res
 pub(crate) enum Contents {
     /// The volumes are on this node, or are new.
     Here,
+    /// Other containers of the task are using the volumes, so nothing may be done to them.
+    InUse,
     /// The volumes arrive from another node, together with the container's memory.
     Arriving,
 }
@@ -194,11 +204,15 @@ pub(crate) fn open_volumes(
     if task.volumes.is_empty() && wanted.is_empty() {
         return Ok(Vec::new());
     }
-    link(machine, id, &task.volumes)?;
+    if contents != Contents::InUse {
+        link(machine, id, &task.volumes)?;
+    }
     for volume in &task.volumes {
         let home = home(machine, &volume.dir);
         let opened = match contents {
             Contents::Here => open(&home, volume),
+            Contents::InUse if home.is_mounted() => Ok(()),
+            Contents::InUse => Err(anyhow::anyhow!("it isn't mounted")),
             Contents::Arriving => home.clear(),
         };
         match opened.with_context(|| format!("volume {}/{}", task.task, volume.name)) {
@@ -322,7 +336,7 @@ pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
 }
 
 /// The instance that uses a volume.
-fn user(machine: &Machine, home: &Home) -> Result<Option<InstanceId>> {
+pub(super) fn user(machine: &Machine, home: &Home) -> Result<Option<InstanceId>> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
         if volumes(machine, &id)?.values().any(|other| other == home) {
             return Ok(Some(id));

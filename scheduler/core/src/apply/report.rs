@@ -42,7 +42,13 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     // Not what a user has asked for since: that is for the next epoch.
     let restored = new.phase == TaskPhase::Running && task.desired == Desired::Run;
     let restored = task.restore.clone().filter(|_| restored);
-    if old.phase != new.phase || old.restarts != new.restarts {
+    let exited_last = new.containers.iter().filter_map(|one| Some((&one.name, one.last_exit?)));
+    let exited_last = exited_last.max_by_key(|(_, exit)| exit.at_ms);
+    if let Some((name, exit)) = exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
+    {
+        let message = format!("container {name} restarts on {node}; it exited with code {}", exit.code);
+        state.event(Level::Warning, format!("task/{}", report.task), "ContainerRestarted", message);
+    } else if old.phase != new.phase || old.restarts != new.restarts {
         tell(state, node, report);
     } else if old.unready != new.unready {
         tell_health(state, node, report);

@@ -199,7 +199,15 @@ impl<'a> Update<'a> {
         let Observed { phase, turned_ms, message, last_exit, .. } = &task.observed;
         let min_ready = self.policy().min_ready;
         let has_ended = last_exit.is_some_and(|exit| exit.at_ms >= rollout.since_ms);
+        // A sidecar restarts without its task leaving `Running`.
+        let crashed = task.observed.containers.iter().find_map(|container| {
+            let exit = container.last_exit.filter(|exit| exit.at_ms >= rollout.since_ms)?;
+            (container.running || !exit.success()).then_some((&container.name, exit.code))
+        });
         match phase {
+            TaskPhase::Running if let Some((name, code)) = crashed => {
+                Slot::Failed(failure(task, &format!("container {name} exited with code {code}")))
+            }
             // Its node hadn't said that it ended before it ran again.
             TaskPhase::Running if task.observed.restarts > 0 && has_ended => {
                 let code = last_exit.map_or(0, |exit| exit.code);

@@ -224,7 +224,7 @@ fn each_container_has_its_own_health_and_exit() -> Result<()> {
         shows(
             cluster,
             "duo-0",
-            &json!([["setup", "exited", 0], ["main", "running", 137], ["side", "running", 5]]),
+            &json!([["setup", "exited", 0], ["main", "running", null], ["side", "running", 5]]),
         )?;
         ensure!(cluster.ctl(&["logs", "duo-0", "-c", "side", "--previous"])? == "bye\n");
 
@@ -261,5 +261,98 @@ fn the_main_container_starts_when_an_awaited_one_is_ready() -> Result<()> {
             cluster.ctl(&["delete", "workload", name])?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn containers_restart_separately_also_after_migrations() -> Result<()> {
+    with("separate", TWO, |cluster| {
+        cluster.import("busybox")?;
+        // Each start leaves a line in the volume, and so does each graceful stop.
+        let serves = |name: &str, port: u16| {
+            let run = format!(
+                "echo {name} >>/v/starts; trap 'echo {name} stops >>/v/starts; exit' TERM; httpd -p {port} -h /etc; \
+                 until [ -e /tmp/end ]; do sleep 0.1; done; exit 5"
+            );
+            let live = json!({"exec": {"command": ["test", "!", "-e", "/tmp/sick"]}, "every": "1s", "timeout": "1s", "failures": 3});
+            let volumes = json!([{"name": "v", "mountPath": "/v", "size": "16Mi"}]);
+            script(
+                name,
+                &run,
+                if name == "worker" {
+                    json!({"volumes": volumes, "live": live})
+                } else {
+                    json!({"volumes": volumes})
+                },
+            )
+        };
+        apply(cluster, "app", "always", json!({"containers": [serves("web", 80), serves("worker", 81)]}))?;
+        let mut expected = vec!["web", "worker"];
+        let mut restarts = |how: Option<(&str, &str)>, lines: &[&'static str]| {
+            if let Some((container, file)) = how {
+                // The command may be killed with its container, and is refused while the task is being migrated.
+                wait::settled("the container", SOON, || exec(cluster, "app-0", container, "true").map(drop))?;
+                cluster.ctl_output(&["exec", "-c", container, "app-0", "touch", file], b"")?;
+            }
+            expected.extend(lines);
+            expected.sort_unstable();
+            wait::settled("the restart", SOON, || {
+                let reach = "wget -qO/dev/null http://app-0:80/hostname && wget -qO/dev/null http://localhost:81/hostname";
+                let starts = exec(cluster, "app-0", "web", &format!("{reach} && sort /v/starts"))?;
+                ensure!(
+                    starts.lines().eq(expected.iter().copied()) && cluster.task("app-0")?.ready,
+                    "{starts}"
+                );
+                Ok(())
+            })
+        };
+        restarts(None, &[])?;
+        for _ in 0..2 {
+            restarts(Some(("worker", "/tmp/end")), &["worker"])?;
+            restarts(Some(("web", "/tmp/end")), &["web"])?;
+            cluster.moved("app-0", &nodes(cluster, "app-0")?.1)?;
+            restarts(None, &[])?;
+        }
+        cluster.restart(&cluster.task("app-0")?.node)?;
+        restarts(Some(("worker", "/tmp/sick")), &["worker stops", "worker"])?;
+        ensure!(cluster.task("app-0")?.restarts == 5, "{:?}", cluster.task("app-0")?);
+
+        let containers = [serves("web", 80), script("worker", "exit 6", json!({}))];
+        let spec = json!({"kind": "service", "template": {"stopGrace": "1s", "containers": containers}});
+        let broken =
+            json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "app"}, "spec": spec});
+        let refused = cluster.ctl_refused(&["apply", "-f", "-", "--wait"], broken.to_string().as_bytes())?;
+        ensure!(refused.contains("container worker exited with code 6"), "{refused}");
+        cluster.ctl(&["delete", "workload", "app"]).map(drop)
+    })
+}
+
+#[test]
+fn a_task_migrates_while_its_sidecar_waits_to_restart() -> Result<()> {
+    with("backoff", TWO, |cluster| {
+        cluster.import("busybox")?;
+        let counts = script("main", "while n=$((n + 1)); do echo line $n; sleep 0.1; done", json!({}));
+        let side = script("side", "echo started; sleep 1; exit 3", json!({"ports": [{"port": 80}]}));
+        let template =
+            json!({"stopGrace": "0s", "restart": {"backoff": "10s"}, "containers": [counts, side]});
+        let spec = json!({"kind": "service", "template": template});
+        cluster.apply(
+            &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "loop"}, "spec": spec})
+                .to_string(),
+        )?;
+        let waits = |restarts| {
+            wait::settled("the backoff", SOON, || {
+                let task = cluster.task("loop-0")?;
+                let says_why = task.message == "container side: exited with code 3; waiting to restart";
+                ensure!(says_why && !task.ready && task.restarts >= restarts, "{task:?}");
+                Ok(())
+            })
+        };
+        waits(0)?;
+        cluster.moved("loop-0", &nodes(cluster, "loop-0")?.1)?;
+        waits(cluster.task("loop-0")?.restarts + 1)?;
+        counts_on(cluster, "loop-0", "main")?;
+        ensure!(cluster.ctl(&["logs", "loop-0", "-c", "side", "--previous"])? == "started\n");
+        cluster.ctl(&["delete", "workload", "loop"]).map(drop)
     })
 }

@@ -72,6 +72,7 @@ pub(super) fn name(action: &Action) -> &'static str {
         Action::Thaw => "to thaw",
         Action::Pause => "to pause",
         Action::Unpause => "to unpause",
+        Action::StopSidecar(_) | Action::StartSidecar(..) => "to restart a sidecar",
         Action::Cancel => "to give up",
     }
 }
@@ -94,6 +95,9 @@ impl Node {
             Action::Release => Task::Release,
             Action::Thaw => Task::Thaw,
             Action::Pause | Action::Unpause => unreachable!("the simulated user pauses no task"),
+            Action::StopSidecar(_) | Action::StartSidecar(..) => {
+                unreachable!("simulated tasks have no sidecars")
+            }
             // Whoever asks for memory is answered from now on, as before.
             Action::Lend => return,
             Action::Cancel => {
