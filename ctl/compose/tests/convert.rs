@@ -59,6 +59,11 @@ fn keys_become_fields_of_the_container() {
             "/resources",
             json!({"limits": {"memory": "1536Mi"}, "requests": {"memory": "4Mi"}}),
         ),
+        (
+            "volumes: [v:/v]\n    blkio_config: {device_write_bps: [{path: /dev/sda, rate: 12mb}], device_read_iops: [{path: /dev/sda, rate: 120}]}",
+            "/limits/io",
+            json!({"writeBps": "12Mi", "readIops": 120}),
+        ),
         ("healthcheck: {test: [NONE]}", "/health", json!("none")),
         ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/health/every", json!("1m 30s")),
         ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "p-a-c", "mode": "0444"}])),

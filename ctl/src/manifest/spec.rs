@@ -231,6 +231,8 @@ struct Limits {
     open_files: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     shared_memory: Option<MemoryBytes>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    io: sandbox::IoLimits,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -540,7 +542,15 @@ mod tests {
             stdin: true,
             tty: true,
             pull_policy: image::PullPolicy::Always,
-            limits: sandbox::Limits { open_files: Some(99), shared_memory: Some(MemoryBytes(1 << 30)) },
+            limits: sandbox::Limits {
+                open_files: Some(99),
+                shared_memory: Some(MemoryBytes(1 << 30)),
+                io: sandbox::IoLimits {
+                    write_bps: Some(MemoryBytes(1 << 20)),
+                    read_iops: Some(50),
+                    ..Default::default()
+                },
+            },
             tmpfs: vec![sandbox::Tmpfs { mount_path: "/run".into(), size: Some(MemoryBytes(1 << 20)) }],
             security: security(),
             files: vec![file()],

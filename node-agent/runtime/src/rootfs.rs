@@ -297,7 +297,10 @@ fn cgroup_mounts(
         return Ok(());
     }
     // The hierarchy of devices is the node's business, and a container must have the same mounts on every node.
-    let shown = cgroup.hierarchies.iter().filter(|h| h.controllers != [Controller::Devices]);
+    let shown = cgroup
+        .hierarchies
+        .iter()
+        .filter(|h| !matches!(h.controllers[..], [Controller::Devices | Controller::Io]));
     let named: Vec<(&Hierarchy, &OsStr)> =
         shown.filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();
     let data = [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];

@@ -5,6 +5,7 @@
 
 mod dump;
 mod generation;
+mod io_limits;
 mod logs;
 mod members;
 mod registry;
@@ -15,6 +16,7 @@ mod written;
 
 pub(crate) use dump::{criu_logs, dump_dir, dump_room, forget_dump, fresh_dir};
 pub(crate) use generation::{first_generation, next_generation};
+pub(crate) use io_limits::{UnlimitedIo, lift_io_limits, restore_io_limits};
 pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
 pub(crate) use members::{
     ContainerName, Member, active, cause, forget_members, instance_of, members, note_cause, note_members,

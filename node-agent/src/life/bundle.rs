@@ -15,6 +15,7 @@ use container_runtime::{
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::resources::{Amounts, Quantities};
+use dray_model::sandbox::IoLimits;
 use dray_model::spec::{Container, HostPath};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -54,13 +55,18 @@ pub(super) async fn bundle(
         let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);
         let mut files = behind_links(seeds, files);
         files.push(first_generation()?);
+        let cgroup = if container.limits.io == IoLimits::default() {
+            machine.cgroups.instance(&instance)
+        } else {
+            machine.cgroups.instance_with_io(&instance)
+        };
         Ok(Bundle {
             spec,
             user,
             idmap,
             layers,
             writable_dir: machine.runtime.instance_dir(&instance).join("writable"),
-            cgroup: machine.cgroups.instance(&instance),
+            cgroup,
             role: Role::Alone,
             logs: LogLimits::default(),
             link: Some(host_end_name(&own_id.to_string())),

@@ -16,6 +16,7 @@ use container_checkpoint::verify::Verify;
 use container_runtime::{Bundle, Container, RestoreOrder};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
+use dray_model::sandbox::IoLimits;
 use tokio::sync::oneshot;
 
 /// Makes a container from its image and runs it. What is left of an earlier run is removed first, except running sidecars. The container's end
@@ -65,12 +66,15 @@ pub(super) struct Plan {
     pub(super) member: Member,
     pub(super) is_init: bool,
     pub(super) bundle: Bundle,
+    io: IoLimits,
 }
 
 impl Plan {
     /// Creates the container. It waits to be started.
     pub(super) fn create(&self, machine: &Machine) -> Result<Container> {
         let container = machine.runtime.create(&self.bundle)?;
+        self.member.note_io_limits(machine, self.io)?;
+        self.member.ensure_io_limits(machine)?;
         Ok(container)
     }
 }
@@ -91,7 +95,7 @@ pub(super) async fn plans(
         };
         let bundle = made.await.map_err(|error| member.blame(error))?;
         let container = own.template.container();
-        plans.push(Plan { member, is_init: container.init, bundle });
+        plans.push(Plan { member, is_init: container.init, bundle, io: container.limits.io });
     }
     if plans.len() == 1 {
         return Ok(plans);
@@ -126,18 +130,20 @@ pub(crate) async fn prepare(
     life.reach.guarded(id, task).await?;
     let verify = verification(life).await;
     // An init container has ended by now. Only its logs will come.
-    for Plan { member, bundle: made, .. } in
+    for Plan { member, bundle: made, io, .. } in
         plans(life, id, task, Contents::Arriving).await?.into_iter().filter(|plan| !plan.is_init)
     {
         let (log_dir, log_level) = criu_logs(&life.machine, &member)?;
         let images_dir = dump_dir(&life.machine, &member);
         let order =
             RestoreOrder { criu: criu.program().into(), images_dir, log_dir, log_level, connections, verify };
+        let own = member.clone();
         let container = life
             .make(id, move |machine| {
                 searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
                 fresh_dir(&order.images_dir)?;
                 let container = machine.runtime.prepare_restore(&made, &order)?;
+                own.note_io_limits(machine, io)?;
                 Ok(container)
             })
             .await?;

@@ -3,7 +3,7 @@
 use super::Target;
 use crate::clock::{unix_ms, unix_us};
 use crate::failpoint;
-use crate::instance::{active, find, forget_dump, live, trees};
+use crate::instance::{active, find, forget_dump, live, restore_io_limits, trees};
 use crate::life::{self, Packets, model_exit};
 use crate::machine::Machine;
 use agent_core::Event;
@@ -91,6 +91,7 @@ pub(super) async fn try_release(
         failpoint::reach(&target.machine.config.name, "target-resuming").await?;
         let instance = id.clone();
         let resume = move |machine: &Machine| {
+            restore_io_limits(machine, &instance);
             // All containers go on at the same time. The main container is told last: as long as it waits, the next agent releases all.
             let mut released = Vec::new();
             for member in active(machine, &instance)?.iter().rev() {

@@ -14,7 +14,7 @@ use super::throttle::Throttle;
 use super::trees::{SentTrees, Trees};
 use crate::clock::unix_us;
 use crate::failpoint;
-use crate::instance::{Registry, forget_dump};
+use crate::instance::{Registry, forget_dump, lift_io_limits};
 use agent_core::Event;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::criu::Refused;
@@ -328,6 +328,8 @@ impl Thread {
         self.ensure_wanted()?;
         // A task that is slowed down by a quota would take longer to freeze.
         self.throttle.lift()?;
+        // An earlier attempt has put them back.
+        lift_io_limits(&self.source.machine, &self.subject.member.instance);
         if !seems_movable {
             self.subject.check_again()?;
         }

@@ -20,6 +20,7 @@ use super::trees::Trees;
 use super::{Source, thaw};
 use crate::clock::unix_us;
 use crate::failpoint;
+use crate::instance::lift_io_limits;
 use crate::transfer::CHUNK_BYTES;
 use agent_core::Event;
 use agent_core::connections::Connections;
@@ -157,6 +158,8 @@ pub(super) async fn find(source: &Source, id: &InstanceId, terms: Terms) -> Resu
             subject.clear_dumps()?;
             subject.check(machine, terms)?;
             lift_throttle(machine, &id)?;
+            // Each round flushes the volumes, which would go at the limited rate and can't be cancelled.
+            lift_io_limits(machine, &id);
             Ok(subject)
         })
         .await

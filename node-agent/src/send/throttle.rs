@@ -3,7 +3,7 @@
 //! Before the task's CPU quota is lowered, the old one is written to a file in the instance's directory. Whoever
 //! finds that file puts the quota back: the end of the copying, a migration that has failed, or the next agent.
 
-use crate::instance::{ContainerName, Member, active, runtime_id};
+use crate::instance::{ContainerName, Member, active, restore_io_limits, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::{Cgroup, CpuQuota, replace_file};
@@ -78,8 +78,9 @@ impl Quota {
     }
 }
 
-/// Puts the old quota of an instance back, if an earlier agent or a failed migration has lowered it. May be repeated.
+/// Puts the CPU quotas and I/O limits of an instance back, if an earlier agent or a failed migration has changed them. Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
+    restore_io_limits(machine, id);
     active(machine, id)?
         .iter()
         .rev()

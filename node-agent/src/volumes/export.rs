@@ -62,7 +62,8 @@ fn send(volumes: &Volumes, dirs: &BTreeMap<String, VolumeDir>, to: &Answers) -> 
         |dir| matches!(assignment.volumes.get(dir), Some(VolumeDuty::Discard | VolumeDuty::Keep { .. }));
     ensure!(!dirs.values().any(has_left), "the volume has left this node; repeat the command");
     let inputs = dirs.values().map(|dir| snapshot_input(volumes, dir, Vec::new())).collect::<Result<_>>()?;
-    let mut snapshotter = Snapshotter::open(inputs, &machine.bounds.reserve)?;
+    let mut snapshotter =
+        Snapshotter::open(inputs, &machine.bounds.reserve)?.lifting_io_limits(machine, dirs.values().next());
     let mut out = chunk_writer(to.clone(), |data| Ok(VolumeChunk { data }));
     let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
     let length = u16::try_from(names.len()).context("too many volumes for one archive")?;

@@ -209,7 +209,8 @@ impl Replicator {
             snapshot_input(&self.volumes, &member.dir, replica.sums)
         };
         let inputs = self.order.members.iter().map(input).collect::<Result<_>>()?;
-        let mut snapshotter = Snapshotter::open(inputs, &machine.bounds.reserve)?;
+        let mut snapshotter = Snapshotter::open(inputs, &machine.bounds.reserve)?
+            .lifting_io_limits(machine, self.order.members.first().map(|member| &member.dir));
         let mut out = chunk_writer(to.clone(), |chunk| request(Message::Chunk(chunk)));
         loop {
             let began = Instant::now();

@@ -13,9 +13,12 @@
 //! [`END`], and the snapshot's time in Unix milliseconds as 8 bytes.
 
 use crate::clock::unix_ms;
+use crate::instance::{Home, UnlimitedIo, volume_home};
+use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
 use container_image::Reserve;
 use container_volume::{self as volume, Frozen, Source};
+use dray_model::VolumeDir;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -35,6 +38,8 @@ pub(super) struct Snapshotter {
     members: Vec<Member>,
     /// The disk for a large spool.
     disk: Reserve,
+    /// One of the volumes, whose task's I/O limits are lifted while the volumes are frozen.
+    limited: Option<(Machine, Home)>,
 }
 
 /// One volume of a group, and what the receiver already has of it.
@@ -64,7 +69,12 @@ enum Member {
 impl Snapshotter {
     pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &Reserve) -> Result<Snapshotter> {
         let members = inputs.into_iter().map(Member::open).collect::<Result<_>>()?;
-        Ok(Snapshotter { members, disk: disk.clone() })
+        Ok(Snapshotter { members, disk: disk.clone(), limited: None })
+    }
+
+    /// Lifts the I/O limits of this volume's task for each freeze. Otherwise all writers would wait for a flush at the limited rate.
+    pub(super) fn lifting_io_limits(self, machine: &Machine, volume: Option<&VolumeDir>) -> Snapshotter {
+        Snapshotter { limited: volume.map(|dir| (machine.clone(), volume_home(machine, dir))), ..self }
     }
 
     /// Whether [`Snapshotter::send`] may be called again. A volume that has grown may have been unmounted for that, untracked.
@@ -121,6 +131,8 @@ impl Snapshotter {
         let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
         let disk = self.disk.clone();
         let mut spool = Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
+        let _unlimited =
+            self.limited.as_ref().map(|(machine, home)| UnlimitedIo::of(machine, home)).transpose()?;
         // Declared first, so that it is dropped after the thaw.
         let _guard =
             ThawGuard::start(&dirs).context("start the process that thaws volumes if the agent dies")?;

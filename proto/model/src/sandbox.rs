@@ -11,6 +11,27 @@ pub struct Limits {
     pub open_files: Option<u64>,
     /// The size of `/dev/shm`.
     pub shared_memory: Option<MemoryBytes>,
+    /// Block I/O limits, for each of the container's volumes.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub io: IoLimits,
+}
+
+/// The most that a container may read from and write to one volume per second. `None` is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct IoLimits {
+    /// Bytes read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_bps: Option<MemoryBytes>,
+    /// Bytes written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_bps: Option<MemoryBytes>,
+    /// Read requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_iops: Option<u32>,
+    /// Write requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_iops: Option<u32>,
 }
 
 /// A file system in memory (tmpfs(5)). It is empty when the container starts.

@@ -2,7 +2,7 @@
 
 use crate::v1 as wire;
 use dray_model::MemoryBytes;
-use dray_model::sandbox::{Security, Tmpfs};
+use dray_model::sandbox::{IoLimits, Security, Tmpfs};
 
 impl From<Tmpfs> for wire::Tmpfs {
     fn from(tmpfs: Tmpfs) -> Self {
@@ -13,6 +13,20 @@ impl From<Tmpfs> for wire::Tmpfs {
 impl From<wire::Tmpfs> for Tmpfs {
     fn from(tmpfs: wire::Tmpfs) -> Self {
         Tmpfs { mount_path: tmpfs.mount_path, size: tmpfs.size_bytes.map(MemoryBytes) }
+    }
+}
+
+impl From<IoLimits> for wire::IoLimits {
+    fn from(IoLimits { read_bps, write_bps, read_iops, write_iops }: IoLimits) -> Self {
+        let [read_bps, write_bps] = [read_bps, write_bps].map(|rate| rate.map(|rate| rate.0));
+        wire::IoLimits { read_bps, write_bps, read_iops, write_iops }
+    }
+}
+
+impl From<wire::IoLimits> for IoLimits {
+    fn from(wire::IoLimits { read_bps, write_bps, read_iops, write_iops }: wire::IoLimits) -> Self {
+        let [read_bps, write_bps] = [read_bps, write_bps].map(|rate| rate.map(MemoryBytes));
+        IoLimits { read_bps, write_bps, read_iops, write_iops }
     }
 }
 

@@ -284,6 +284,7 @@ impl From<spec::Container> for wire::Container {
             pull_policy: wire::PullPolicy::from(c.pull_policy).into(),
             open_files: c.limits.open_files,
             shared_memory_bytes: c.limits.shared_memory.map(|size| size.0),
+            io_limits: Some(c.limits.io.into()),
             security: Some(c.security.into()),
             files: c.files.into_iter().map(Into::into).collect(),
             host_paths: c.host_paths.into_iter().map(Into::into).collect(),
@@ -320,6 +321,7 @@ impl TryFrom<wire::Container> for spec::Container {
             limits: Limits {
                 open_files: c.open_files,
                 shared_memory: c.shared_memory_bytes.map(MemoryBytes),
+                io: c.io_limits.unwrap_or_default().into(),
             },
             security: c.security.unwrap_or_default().into(),
             files: super::each(c.files)?,

@@ -290,7 +290,12 @@ impl Cluster {
         let known: BTreeSet<String> = known.map(|(_, directory)| directory).collect();
         ensure!(volumes.is_subset(&known), "volumes: there are {volumes:?}, there should be {known:?}");
         for hierarchy in cgroup_dirs(agent, &home) {
-            same(&hierarchy.display().to_string(), names_in(&hierarchy))?;
+            let mut found = names_in(&hierarchy);
+            // Only containers with I/O limits join this v1 hierarchy, but nothing may be left over there either.
+            if hierarchy.starts_with("/sys/fs/cgroup/blkio") {
+                found.extend(wanted.iter().cloned());
+            }
+            same(&hierarchy.display().to_string(), found)?;
         }
         let mounted = mounted_instances(agent)?;
         ensure!(mounted.is_subset(wanted), "mounts: there are {mounted:?}, there should be {wanted:?}");

@@ -14,12 +14,13 @@ use std::time::Duration;
 pub(crate) const KIND: &str = "Debian's own kernel, systemd, nothing but cgroup v2";
 
 /// All of them.
-pub const STEPS: [Step; 5] = [
+pub const STEPS: [Step; 6] = [
     Step { name: KIND, run: is_another_machine },
     Step { name: "deploy/setup-host.sh finds all that running needs", run: is_set_up },
     Step { name: "the kernel crates' own tests pass on this kernel", run: kernel_tests },
     Step { name: "memory moves by soft-dirty bits, in rounds, 16 MiB and 256 MiB", run: moves_by_soft_dirty },
     Step { name: "the kernel's WireGuard encrypts between nodes, and its packet filter works", run: filters },
+    Step { name: "volumes migrate, and cgroup v2 limits their I/O", run: limits_io },
 ];
 
 /// How long one program of tests may take.
@@ -100,6 +101,12 @@ fn moves_by_soft_dirty(lab: &mut Lab) -> Result<String> {
 fn filters(lab: &mut Lab) -> Result<String> {
     let said = end_to_end(lab, "encryption:: network::a_policy")?;
     ensure!(said.contains("encrypted by the kernel"), "the kernel has no WireGuard:\n{said}");
+    Ok(String::new())
+}
+
+fn limits_io(lab: &mut Lab) -> Result<String> {
+    let said = end_to_end(lab, "io_limits::")?;
+    ensure!(said.contains("1 passed"), "the test didn't run:\n{said}");
     Ok(String::new())
 }
 

@@ -17,6 +17,7 @@ pub(super) const STEPS: &[Step] = &[
     objects::granted,
     plain_keys,
     open_files,
+    io_limits,
     security_options,
     namespaces,
     sysctls,
@@ -145,6 +146,28 @@ fn plain_keys(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
 fn open_files(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let hard: Unit = |limit| units::limit(limit.find("hard").unwrap_or(limit));
     carry(service.node, to, &[("ulimits.nofile", "limits.openFiles", hard)])
+}
+
+/// A task changes its node, so a device's path means nothing. The limits apply to the volumes instead.
+fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+    let table: [(&str, &str, Unit); 4] = [
+        ("device_read_bps", "limits.io.readBps", units::bytes),
+        ("device_write_bps", "limits.io.writeBps", units::bytes),
+        ("device_read_iops", "limits.io.readIops", units::limit),
+        ("device_write_iops", "limits.io.writeIops", units::limit),
+    ];
+    for (key, field, unit) in table {
+        let [first, others @ ..] = service.node.items_at(&format!("blkio_config.{key}"))? else { continue };
+        if to.items_at("volumes")?.is_empty() {
+            cx.report.note(first, "left out: only volumes can be limited, and this service has none");
+            continue;
+        }
+        carry(first, to, &[("rate", field, unit)])?;
+        for other in others {
+            cx.report.note(other, "left out: the first rate applies to each volume of the service");
+        }
+    }
+    Ok(())
 }
 
 fn security_options(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {

@@ -15,7 +15,7 @@ const TAKEN: &[(&str, &str)] = &[
     ("configs.*", "name file environment content external labels"),
     (
         "service",
-        "attach build cap_add cap_drop command configs container_name cpus depends_on deploy entrypoint env_file \
+        "attach blkio_config build cap_add cap_drop command configs container_name cpus depends_on deploy entrypoint env_file \
          environment expose extends external_links extra_hosts healthcheck hostname image ipc labels links mem_limit \
          mem_reservation network_mode networks pid pids_limit ports profiles pull_policy read_only restart scale secrets \
          security_opt shm_size stdin_open stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes \
@@ -29,6 +29,7 @@ const TAKEN: &[(&str, &str)] = &[
     ("service.healthcheck", "test disable interval timeout retries start_period start_interval"),
     ("service.networks.*", "aliases"),
     ("service.ports.*", "target published host_ip protocol name mode app_protocol"),
+    ("service.blkio_config", "device_read_bps device_write_bps device_read_iops device_write_iops"),
     ("service.ulimits", "nofile"),
     ("service.ulimits.nofile", "soft hard"),
     ("service.volumes.*", "type source target read_only consistency bind volume tmpfs"),
@@ -64,10 +65,11 @@ const LEFT_OUT: Reasons = &[
     ),
     (
         "service",
-        "blkio_config cpu_count cpu_percent cpu_period cpu_quota cpu_shares cpuset mem_swappiness memswap_limit \
+        "cpu_count cpu_percent cpu_period cpu_quota cpu_shares cpuset mem_swappiness memswap_limit \
          oom_kill_disable oom_score_adj storage_opt",
-        "the limits that Dray has are `cpus`, `mem_limit` and `pids_limit`",
+        "the limits that Dray has are `cpus`, `mem_limit`, `pids_limit` and `blkio_config`",
     ),
+    ("service.blkio_config", "weight weight_device", "only rates can be limited"),
     (
         "service.ulimits",
         "as core cpu data fsize locks memlock msgqueue nice nproc rss rtprio rttime sigpending stack",

@@ -109,6 +109,15 @@ impl CgroupRoot {
     /// Names the cgroup of one container, and makes nothing.
     #[must_use]
     pub fn instance(&self, instance: &InstanceId) -> Cgroup {
+        // Each v1 hierarchy adds to the time of a restore, so only containers with I/O limits join `blkio`.
+        let mut cgroup = self.instance_with_io(instance);
+        cgroup.hierarchies.retain(|hierarchy| hierarchy.controllers != [Controller::Io]);
+        cgroup
+    }
+
+    /// Names the cgroup of a container that has I/O limits, and makes nothing.
+    #[must_use]
+    pub fn instance_with_io(&self, instance: &InstanceId) -> Cgroup {
         below(&self.root, Path::new(instance.as_str()))
     }
 
@@ -270,6 +279,7 @@ fn v1_controller(option: &str) -> Option<Controller> {
         "cpuacct" => Some(Controller::Cpuacct),
         "memory" => Some(Controller::Memory),
         "pids" => Some(Controller::Pids),
+        "blkio" => Some(Controller::Io),
         "devices" => Some(Controller::Devices),
         "freezer" => Some(Controller::Freezer),
         _other => None,

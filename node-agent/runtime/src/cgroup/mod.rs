@@ -11,6 +11,7 @@
 
 mod control;
 mod devices;
+mod io_limits;
 mod layout;
 mod limits;
 mod usage;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub use control::CgroupError;
 pub(crate) use control::Entry;
+pub use io_limits::IoRates;
 pub use layout::{CgroupRoot, LayoutError};
 pub use limits::{CpuQuota, Limits};
 pub use usage::{Io, Pressure, Usage};
@@ -44,7 +46,7 @@ pub enum Controller {
     Memory,
     /// Limit of the number of processes.
     Pids,
-    /// Accounting of what goes from and to disks.
+    /// Limits and accounting of block I/O.
     Io,
     /// Stopping all processes.
     Freezer,

@@ -7,6 +7,9 @@ use crate::spec::Container;
 
 /// The range of `limits.openFiles`. A move needs some descriptors in each process; the kernel takes no more than 2^30.
 const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
+/// The lowest I/O limits. Below them one request waits for seconds, during which its process can't be frozen or killed.
+const IO_BPS_MIN: MemoryBytes = MemoryBytes(1 << 20);
+const IOPS_MIN: u32 = 10;
 /// Most entries of `tmpfs` in one container.
 const TMPFS_MAX: usize = 32;
 /// The smallest tmpfs: one page. For the kernel, a size of zero is no limit.
@@ -41,8 +44,27 @@ pub(super) fn check_sandbox(found: &mut Findings, path: &str, container: &Contai
         found.check(OPEN_FILES.contains(&count), format!("{path}.limits.openFiles"), problem);
     }
     check_size(found, format!("{path}.limits.sharedMemory"), container.limits.shared_memory);
+    check_io(found, &format!("{path}.limits.io"), container);
     check_tmpfs(found, path, container);
     check_capabilities(found, path, &container.security);
+}
+
+fn check_io(found: &mut Findings, path: &str, container: &Container) {
+    let io = container.limits.io;
+    for (field, rate) in [("readBps", io.read_bps), ("writeBps", io.write_bps)] {
+        let problem = format!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
+        found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format!("{path}.{field}"), problem);
+    }
+    for (field, rate) in [("readIops", io.read_iops), ("writeIops", io.write_iops)] {
+        let problem = format!("is too low: use at least {IOPS_MIN}, or omit it for no limit");
+        found.check(rate.is_none_or(|rate| rate >= IOPS_MIN), format!("{path}.{field}"), problem);
+    }
+    let applies = crate::is_default(&io) || !container.volumes.is_empty();
+    found.check(
+        applies,
+        path,
+        "limits only volumes, and this container has none: add a volume, or remove the limit",
+    );
 }
 
 fn check_size(found: &mut Findings, field: String, size: Option<MemoryBytes>) {
@@ -119,6 +141,9 @@ mod tests {
             ),
             (json!({"limits": {"openFiles": 3}}), ".limits.openFiles: 3 is out of range"),
             (json!({"limits": {"sharedMemory": "1Ki"}}), ".limits.sharedMemory"),
+            (json!({"limits": {"io": {"writeBps": 0}}}), ".limits.io.writeBps: is too low"),
+            (json!({"limits": {"io": {"readIops": 1}}}), ".limits.io.readIops: is too low"),
+            (json!({"limits": {"io": {"readIops": 100}}}), ".limits.io: limits only volumes"),
             (tmpfs("/run/lock", "/run"), ""),
             (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: something else"),
             (tmpfs("/run", "/proc/sys"), ".tmpfs[1].mountPath"),

@@ -15,6 +15,7 @@ mod health;
 mod images;
 mod inputs;
 mod integrity;
+mod io_limits;
 mod jobs;
 mod lifecycle;
 mod logs;

@@ -1,0 +1,64 @@
+//! Block I/O limits: `io.max` in cgroup-v2.rst, and `blkio.throttle.*` in cgroup-v1/blkio-controller.rst.
+//!
+//! The files are written directly, because `cgroups-rs` can't remove a limit on the v2 tree.
+
+use std::fs;
+
+use rustix::fs::{major, minor};
+use serde::{Deserialize, Serialize};
+
+use super::{Cgroup, CgroupError, Controller, Version};
+
+/// What a cgroup may transfer per second on one device. `None` is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IoRates {
+    /// Bytes read and bytes written.
+    pub bytes: [Option<u64>; 2],
+    /// Read requests and write requests.
+    pub requests: [Option<u64>; 2],
+}
+
+impl Cgroup {
+    /// Replaces the limits for a block device, also while the container runs. `device` is its `st_dev`.
+    ///
+    /// # Errors
+    /// When the cgroup has no I/O controller, or the kernel lacks `CONFIG_BLK_DEV_THROTTLING`.
+    pub fn limit_io(&self, device: u64, rates: IoRates) -> Result<(), CgroupError> {
+        let hierarchy = self.needed(Controller::Io)?;
+        writes(hierarchy.version, rates).into_iter().try_for_each(|(file, limit)| {
+            let (path, line) =
+                (hierarchy.dir.join(file), format!("{}:{} {limit}", major(device), minor(device)));
+            fs::write(&path, line).map_err(|cause| CgroupError::Write { path, cause })
+        })
+    }
+}
+
+/// The control files, each with what follows the device's number.
+fn writes(version: Version, IoRates { bytes, requests }: IoRates) -> Vec<(String, String)> {
+    let all = [
+        ("read_bps", "rbps", bytes[0]),
+        ("write_bps", "wbps", bytes[1]),
+        ("read_iops", "riops", requests[0]),
+        ("write_iops", "wiops", requests[1]),
+    ];
+    let write = |(v1, v2, rate): (&str, &str, Option<u64>)| match version {
+        Version::V1 => (format!("blkio.throttle.{v1}_device"), rate.unwrap_or(0).to_string()),
+        Version::V2 => {
+            ("io.max".into(), format!("{v2}={}", rate.map_or("max".into(), |rate| rate.to_string())))
+        }
+    };
+    all.map(write).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_versions_set_and_remove_limits() {
+        let rates = IoRates { bytes: [None, Some(1 << 20)], requests: [Some(50), None] };
+        let limits = |version| writes(version, rates).into_iter().map(|(_, limit)| limit).collect::<Vec<_>>();
+        assert_eq!(limits(Version::V1), ["0", "1048576", "50", "0"]);
+        assert_eq!(limits(Version::V2), ["rbps=max", "wbps=1048576", "riops=50", "wiops=max"]);
+    }
+}
