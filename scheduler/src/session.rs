@@ -20,6 +20,7 @@ use crate::upgrade::{Protocols, check_agent};
 use attached::Attached;
 use dray_model::NodeName;
 use dray_model::node::About;
+use dray_model::volume::StoredVolume;
 use dray_proto::convert::Invalid;
 use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
@@ -105,10 +106,14 @@ impl Sessions {
     async fn record_unknown_volumes(
         &self,
         name: &NodeName,
-        all: BTreeMap<String, u64>,
+        all: BTreeMap<String, wire::VolumeOnDisk>,
     ) -> Result<(), Status> {
-        let all =
-            all.into_iter().filter_map(|(dir, size_bytes)| Some((dir.parse().ok()?, size_bytes))).collect();
+        let all = all
+            .into_iter()
+            .filter_map(|(dir, wire::VolumeOnDisk { size_bytes, modified_ms })| {
+                Some((dir.parse().ok()?, StoredVolume { size_bytes, modified_ms }))
+            })
+            .collect();
         if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all)) {
             self.cluster.propose_here(Command::new(0, op)).await?.result.map_err(of_refusal)?;
         }

@@ -20,6 +20,8 @@ use dray_proto::v1::agent_message::Message as ToScheduler;
 use dray_proto::v1::scheduler_message::Message as FromScheduler;
 use dray_proto::v1::{AgentMessage, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress, Welcome};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -65,7 +67,14 @@ async fn attach(agent: &Agent, search: &mut Search, news: News) -> Result<Sessio
         agent.node.warn("VolumesUnreadable", format!("failed to list this node's volumes: {error:#}"));
         BTreeMap::new()
     });
-    let volumes = volumes.into_iter().map(|(dir, size_bytes)| (dir.into(), size_bytes)).collect();
+    let stored = |image: &Metadata| dray_proto::v1::VolumeOnDisk {
+        size_bytes: image.len(),
+        modified_ms: u64::try_from(
+            image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000),
+        )
+        .unwrap_or(0),
+    };
+    let volumes = volumes.into_iter().map(|(dir, image)| (dir.into(), stored(&image))).collect();
     let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };
     let Attached { scheduler, say, hear } = search.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::begin(agent.clone(), say, hear, news).await?;

@@ -237,6 +237,15 @@ pub struct VolumeCopy {
 /// The label that names the Compose project of a workload.
 pub const PROJECT_LABEL: &str = "compose";
 
+/// A complete volume or replica, as an agent finds it on its disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredVolume {
+    /// The size of its file system.
+    pub size_bytes: u64,
+    /// When it was last written, in Unix milliseconds by its node's clock.
+    pub modified_ms: u64,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -53,11 +53,7 @@ pub(crate) fn surplus(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeNa
 
 /// Whether a node is there that has its file.
 fn has_holder(state: &State, checkpoint: &Checkpoint) -> bool {
-    checkpoint.holders.iter().any(|name| is_ready(state, name))
-}
-
-fn is_ready(state: &State, name: &NodeName) -> bool {
-    state.node(name).is_some_and(|node| node.liveness == Liveness::Ready)
+    checkpoint.holders.iter().any(|name| state.is_ready(name))
 }
 
 /// Whether everything that restoring it needs is on some node that is there.
@@ -138,7 +134,7 @@ pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeNa
     if let Some(taking) = taking(state, &task.id) {
         return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
     }
-    if task.observed.phase != TaskPhase::Running && is_ready(state, node) {
+    if task.observed.phase != TaskPhase::Running && state.is_ready(node) {
         return Err(Refusal::NothingToCheckpoint { task: id(), phase: task.observed.phase });
     }
     Ok(node)

@@ -466,8 +466,8 @@ pub enum Op {
     RecordVolumes {
         /// The node.
         node: NodeName,
-        /// The size in bytes of each, by directory.
-        volumes: BTreeMap<VolumeDir, u64>,
+        /// The volumes, by directory.
+        volumes: BTreeMap<VolumeDir, dray_model::volume::StoredVolume>,
     },
     /// Ends a hold: the operator accepts this log, in a new generation.
     ResumeCluster,

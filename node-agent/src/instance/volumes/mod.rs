@@ -130,8 +130,8 @@ pub(crate) fn home(machine: &Machine, dir: &VolumeDir) -> Home {
     Home::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
 }
 
-/// The size in bytes of each complete volume or replica on this node's disk, by directory.
-pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, u64>> {
+/// The metadata of the image of each complete volume or replica on this node's disk, by directory.
+pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, std::fs::Metadata>> {
     let mut stored = BTreeMap::new();
     for (name, _) in entries(&machine.config.data_dir.join("volumes"))? {
         let Ok(dir) = name.parse::<VolumeDir>() else { continue };
@@ -139,7 +139,7 @@ pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, u6
         match image.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => {
-                stored.insert(dir, found.with_context(|| format!("inspect {}", image.display()))?.len());
+                stored.insert(dir, found.with_context(|| format!("inspect {}", image.display()))?);
             }
         }
     }
@@ -236,8 +236,9 @@ fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
     home.finish_replication()?;
     ensure!(
         home.image().exists() || !volume.used,
-        "its contents aren't on this node's disk any more ({} is missing). Bring the file back, or give the contents up: \
-         scale the workload to 0, use `clusterctl delete volume`, and scale it up again",
+        "its contents aren't on this node's disk any more ({} is missing). Bring the file back; or, if `clusterctl get volumes` \
+         lists another copy, scale the workload to 0 and use `clusterctl volume attach`. To give the contents up, use \
+         `clusterctl delete volume` instead",
         home.image().display()
     );
     home.make(volume.size_bytes)?;

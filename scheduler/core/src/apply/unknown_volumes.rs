@@ -9,14 +9,23 @@ use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level as Severity;
+use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, Volume, VolumeDir};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Unknown volumes are recorded until a node has so many in the log. A hostile node can't fill the state beyond that.
 const VOLUMES_PER_NODE_MAX: usize = 1_000;
 
+/// The start of the last year that RFC 3339 can write, in Unix milliseconds.
+const YEAR_9999_MS: u64 = 253_370_764_800_000;
+
 /// The command that records the unknown ones among all volumes of a node, if there are any.
-pub fn plan_record_volumes(state: &State, node: &NodeName, all: &BTreeMap<VolumeDir, u64>) -> Option<Op> {
+pub fn plan_record_volumes(
+    state: &State,
+    node: &NodeName,
+    all: &BTreeMap<VolumeDir, StoredVolume>,
+) -> Option<Op> {
     let volumes = unknown(state, node, all);
     (!volumes.is_empty()).then(|| Op::RecordVolumes { node: node.clone(), volumes })
 }
@@ -24,20 +33,24 @@ pub fn plan_record_volumes(state: &State, node: &NodeName, all: &BTreeMap<Volume
 pub(super) fn record(
     state: &mut State,
     node: &NodeName,
-    volumes: &BTreeMap<VolumeDir, u64>,
+    volumes: &BTreeMap<VolumeDir, StoredVolume>,
 ) -> Result<Reply, Refusal> {
     existing(state, node)?;
     // Volumes of a slot that came to the node together are one consistency group, and get one number.
     let mut numbers = BTreeMap::new();
-    for (dir, size_bytes) in unknown(state, node, volumes) {
+    for (dir, StoredVolume { size_bytes, modified_ms }) in unknown(state, node, volumes) {
         let Some(first) = dir.first_id() else { continue };
         let arrival = dir.as_str().rsplit('@').next().unwrap_or_default().to_owned();
         let number =
             *numbers.entry((first.task.clone(), arrival)).or_insert_with(|| free_number(state, &first.task));
         let id = Some(first.left_behind(number)).filter(|id| state.volume(id).is_none());
         let id = id.unwrap_or_else(|| first.left_behind(free_number(state, &first.task)));
+        // A volume and its replica look alike, so the user needs this to choose. A hostile node can't make it unprintable.
+        let written = UNIX_EPOCH + Duration::from_millis(modified_ms.min(YEAR_9999_MS));
+        let written = humantime::format_rfc3339_millis(written);
         let message = format!(
-            "{node} has this volume, which the log didn't know; check its contents before `clusterctl volume attach {id}`"
+            "{node} has this volume or replica, last written at {written}, which the log didn't know; check its contents before \
+             `clusterctl volume attach {id} {first}`"
         );
         note(state, Severity::Warning, &id, "Found", message);
         let (node, created_ms) = (node.clone(), state.clock_ms());
@@ -46,14 +59,18 @@ pub(super) fn record(
     Ok(Reply::Done)
 }
 
-fn unknown(state: &State, node: &NodeName, all: &BTreeMap<VolumeDir, u64>) -> BTreeMap<VolumeDir, u64> {
+fn unknown(
+    state: &State,
+    node: &NodeName,
+    all: &BTreeMap<VolumeDir, StoredVolume>,
+) -> BTreeMap<VolumeDir, StoredVolume> {
     if all.is_empty() {
         return BTreeMap::new();
     }
     let known = known_dirs(state, node);
     let unknown = all.iter().filter(|(dir, _)| !known.contains(*dir) && dir.first_id().is_some());
     let capacity = VOLUMES_PER_NODE_MAX.saturating_sub(known.len());
-    unknown.take(capacity).map(|(dir, size_bytes)| (dir.clone(), *size_bytes)).collect()
+    unknown.take(capacity).map(|(dir, stored)| (dir.clone(), *stored)).collect()
 }
 
 /// Every directory that the log expects on a node: volumes, replicas, volumes that are arriving, and those to be removed.
@@ -72,6 +89,9 @@ mod tests {
     use super::*;
     use crate::testing::{cluster, run};
 
+    const STORED: StoredVolume = StoredVolume { size_bytes: 5, modified_ms: 61_500 };
+    const HOSTILE: StoredVolume = StoredVolume { size_bytes: 1, modified_ms: u64::MAX };
+
     #[test]
     fn unknown_volumes_are_recorded_once_under_a_name_that_no_task_uses() {
         let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
@@ -80,8 +100,9 @@ mod tests {
         let volumes = vec![crate::command::ImportedVolume { id, dir: dir("db-0.data.1@1"), size_bytes: 1 }];
         run(&mut state, Op::ImportVolume { node: node.clone(), volumes }).unwrap();
         state.discard_volume(&node, dir("db-0.data.2@1"));
-        let all =
-            ["db-0.data.1@1", "db-0.data.2@1", "db-0.data.3@m-7", "junk"].map(|text| (dir(text), 5)).into();
+        let all = ["db-0.data.1@1", "db-0.data.2@1", "db-0.data.3@m-7", "junk"]
+            .map(|text| (dir(text), STORED))
+            .into();
         let op = plan_record_volumes(&state, &node, &all).unwrap();
         (0..2).for_each(|_| drop(run(&mut state, op.clone()).unwrap()));
         let listed =
@@ -91,13 +112,18 @@ mod tests {
             ["db-0/data in db-0.data.1@1", "db-0/data.1 in db-0.data.3@m-7"]
         );
         assert_eq!(plan_record_volumes(&state, &node, &all), None);
+        let events = format!("{:?}", state.events());
+        for said in ["last written at 1970-01-01T00:01:01.500Z", "volume attach db-0/data.1 db-0/data`"] {
+            assert!(events.contains(said), "{events}");
+        }
     }
 
     #[test]
     fn a_node_cannot_fill_the_state() {
         let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
         for round in 0..3 {
-            let volumes = (0..600).map(|n| (format!("a-{n}.data.{round}@1").parse().unwrap(), 1)).collect();
+            let volumes =
+                (0..600).map(|n| (format!("a-{n}.data.{round}@1").parse().unwrap(), HOSTILE)).collect();
             run(&mut state, Op::RecordVolumes { node: node.clone(), volumes }).unwrap();
         }
         assert_eq!(state.volumes().records().len(), VOLUMES_PER_NODE_MAX);
