@@ -88,13 +88,16 @@ impl<'a> ReplicaPlanner<'a, '_> {
     fn plan_wanted(&mut self, group: &VolumeGroup<'a>) {
         let (id, target) = (group.first().id.clone(), self.target(group));
         let is_usable = |node: &Node| {
-            !is_lost_for_good(node, self.now_ms, self.config) && !node.disk_pressure && group.fits(node)
+            !is_lost_for_good(node, self.now_ms, self.config)
+                && !node.disk_pressure
+                && !node.draining
+                && group.fits(node)
         };
         if !target.is_some_and(is_usable)
             && let Some(node) = self.choose(group, |node| node.is_open() && group.fits(node))
         {
             let reason = match target {
-                Some(old) => format!("{} is lost or short of disk space", old.name),
+                Some(old) => format!("{} is lost, drained or short of disk space", old.name),
                 None => "two copies are wanted".into(),
             };
             return self.push(group, Op::CopyVolume { id, node }, reason);

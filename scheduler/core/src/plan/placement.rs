@@ -87,7 +87,15 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
 fn why_no_failover(state: &State, task: &Task) -> Option<String> {
     let group = VolumeGroup::of_slot(state, &task.id)
         .filter(|group| group.policy().is_some() || group.has_replicas())?;
-    let blocker = group.failover().err()?;
+    let blocker = match group.failover() {
+        Ok(replica) => {
+            let (node, task) = (&replica.node, &task.id);
+            return Some(format!(
+                "; `clusterctl volume failover {task}` continues from the replica on {node} at once"
+            ));
+        }
+        Err(blocker) => blocker,
+    };
     let remedy = match blocker {
         FailoverBlocker::TooFarBehind { .. } => {
             format!("; `clusterctl volume failover {}` accepts that loss", task.id)

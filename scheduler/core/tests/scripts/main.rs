@@ -85,6 +85,7 @@ scripts!(
     volumes,
     copies,
     consistency_groups,
+    replica_drain,
     replica_lag,
     idle_volumes,
     disk_pressure,
