@@ -542,15 +542,7 @@ mod tests {
             stdin: true,
             tty: true,
             pull_policy: image::PullPolicy::Always,
-            limits: sandbox::Limits {
-                open_files: Some(99),
-                shared_memory: Some(MemoryBytes(1 << 30)),
-                io: sandbox::IoLimits {
-                    write_bps: Some(MemoryBytes(1 << 20)),
-                    read_iops: Some(50),
-                    ..Default::default()
-                },
-            },
+            limits: limits(),
             tmpfs: vec![sandbox::Tmpfs { mount_path: "/run".into(), size: Some(MemoryBytes(1 << 20)) }],
             security: security(),
             files: vec![file()],
@@ -592,6 +584,18 @@ mod tests {
                 })
             })),
             live: Some(Probe::new(Check::Exec { command: vec!["true".into()] })),
+        }
+    }
+
+    fn limits() -> sandbox::Limits {
+        sandbox::Limits {
+            open_files: Some(99),
+            shared_memory: Some(MemoryBytes(1 << 30)),
+            io: sandbox::IoLimits {
+                write_bps: Some(MemoryBytes(1 << 20)),
+                read_iops: Some(50),
+                ..Default::default()
+            },
         }
     }
 
