@@ -286,10 +286,14 @@ fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
     }
     let tasks = || std::fs::read_dir(format!("/proc/{}/task", program.pid())).expect("tasks").flatten();
     let ran = |path: &std::path::Path| std::fs::read_to_string(path.join("schedstat")).unwrap_or_default();
-    let before: Vec<_> = tasks().map(|task| (ran(&task.path()), task.path())).collect();
+    let mut before = Vec::new();
     // On a busy machine a thread may have to wait for a processor. One that is still stopped never runs.
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
+        // The program executes itself now and then, and has fewer threads until it has started again.
+        if before.len() < 4 {
+            before = tasks().map(|task| (ran(&task.path()), task.path())).collect();
+        }
         thread::sleep(Duration::from_millis(50));
         // All but the test harness's own, which waits.
         let still = before.iter().filter(|(before, task)| ran(task) == *before).count();
