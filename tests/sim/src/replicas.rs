@@ -24,6 +24,8 @@ pub struct ReplicaCheck {
 struct SeenGroup {
     first: Volume,
     complete: Option<VolumeCopy>,
+    /// What is in the complete replica. Times can't be compared: nodes stamp snapshots, and the leader a former primary.
+    written: Option<Written>,
     is_replicated: bool,
 }
 
@@ -39,7 +41,8 @@ impl ReplicaCheck {
             let broken = |rule| Broken::Replica { task: first.id.task.clone(), rule };
             is_one_snapshot_on_one_node(&group, nodes).map_err(broken)?;
             let (complete, is_replicated) = (group.complete_replica().cloned(), group.policy().is_some());
-            let now = SeenGroup { first: first.clone(), complete, is_replicated };
+            let written = complete.as_ref().and_then(|replica| read(nodes, &replica.node, &replica.dir));
+            let now = SeenGroup { first: first.clone(), complete, written, is_replicated };
             if let Some(before) = self.before.get(&first.id.task) {
                 never_starts_empty(state, before, &now).map_err(broken)?;
                 complete_replica_stays(state, before, &now).map_err(broken)?;
@@ -62,20 +65,24 @@ fn require(holds: bool, rule: &'static str) -> Result<(), &'static str> {
     if holds { Ok(()) } else { Err(rule) }
 }
 
+fn read(nodes: &BTreeMap<u64, Node>, node: &NodeName, dir: &VolumeDir) -> Option<Written> {
+    nodes.get(&number_of(node)?)?.volumes.get(dir).copied()
+}
+
 fn is_one_snapshot_on_one_node(
     group: &VolumeGroup<'_>,
     nodes: &BTreeMap<u64, Node>,
 ) -> Result<(), &'static str> {
-    let read = |node: &NodeName, dir: &VolumeDir| nodes.get(&number_of(node)?)?.volumes.get(dir).copied();
     let has_none = group.volumes().all(|volume| volume.copy.is_none());
     require(has_none || group.replica_node().is_some(), "all volumes of a task are replicated to one node")?;
     let Some(complete) = group.complete_replica() else { return Ok(()) };
-    let part =
-        |volume: &Volume| read(&complete.node, &volume.replicas().find(|one| one.node == complete.node)?.dir);
+    let part = |volume: &Volume| {
+        read(nodes, &complete.node, &volume.replicas().find(|one| one.node == complete.node)?.dir)
+    };
     let parts: Vec<Option<Written>> = group.volumes().map(part).collect();
     require(parts[0].is_some(), "a complete replica is on its node's disk")?;
     require(parts.iter().all(|part| *part == parts[0]), "the volumes of a replica are of one moment")?;
-    let primary = read(&group.first().node, &group.first().dir);
+    let primary = read(nodes, &group.first().node, &group.first().dir);
     require(!complete.in_sync || parts[0] == primary, "a replica that is in sync has the last write")
 }
 
@@ -95,7 +102,7 @@ fn complete_replica_stays(state: &State, before: &SeenGroup, now: &SeenGroup) ->
         return Ok(());
     };
     let is_kept = |volume: &Volume| volume.dir == old.dir || volume.replicas().any(|one| one.dir == old.dir);
-    let has_newer = now.complete.as_ref().is_some_and(|new| new.at_ms >= old.at_ms);
+    let has_newer = now.written.is_some() && now.written >= before.written;
     let is_unwanted = !now.is_replicated || lineage(&before.first.dir) != lineage(&now.first.dir);
     let is_primary_ready =
         state.node(&before.first.node).is_some_and(|node| node.liveness == Liveness::Ready);
