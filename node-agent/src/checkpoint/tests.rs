@@ -202,6 +202,6 @@ fn a_file_of_another_format_is_refused_with_both_formats() {
     let (path, old) = (dir.path().join("old"), b"DRAYCKPT\x01\0\0\0sections");
     std::fs::write(&path, old).unwrap();
     let refused = format!("{:#}", Chain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
-    assert!(refused.contains("has format 1, and this agent supports only format 2"), "{refused}");
+    assert!(refused.contains("has format 1, and this agent supports only format 3"), "{refused}");
     assert_eq!(std::fs::read(&path).unwrap(), old);
 }
