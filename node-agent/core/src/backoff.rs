@@ -11,6 +11,11 @@ pub fn delay(policy: &RestartPolicy, ends_in_a_row: u32) -> Duration {
     policy.backoff.saturating_mul(1 << doublings).min(policy.backoff_max)
 }
 
+/// When the wait that began at `since_ms` is over, in Unix milliseconds.
+pub(crate) fn restart_at_ms(policy: &RestartPolicy, ends_in_a_row: u32, since_ms: u64) -> u64 {
+    since_ms.saturating_add(u64::try_from(delay(policy, ends_in_a_row).as_millis()).unwrap_or(u64::MAX))
+}
+
 /// Whether a container that ended so is started again. `ill`: it was ended because its probe had failed.
 pub fn is_restarted(policy: &RestartPolicy, exit: &Exit, ill: bool) -> bool {
     match policy.mode {

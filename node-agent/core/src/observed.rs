@@ -15,7 +15,7 @@
 //! A stage whose name ends in `-ing` (but `Running` and `Waiting`) has a
 //! worker, and only its event ends it.
 
-use crate::backoff::{delay, is_restarted};
+use crate::backoff::{is_restarted, restart_at_ms};
 use crate::health::Standing;
 use crate::several::{Cause, SidecarNeed};
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
@@ -355,8 +355,7 @@ impl Instance {
 
     /// When a container that has ended or failed is started again, in Unix milliseconds.
     pub(crate) fn retry_ms(&self, task: &TaskAssignment) -> u64 {
-        let delay_ms = delay(&task.template.restart, self.ends_in_a_row).as_millis();
-        self.since_ms.saturating_add(u64::try_from(delay_ms).unwrap_or(u64::MAX))
+        restart_at_ms(&task.template.restart, self.ends_in_a_row, self.since_ms)
     }
 
     fn fail_part(&mut self, message: String) {

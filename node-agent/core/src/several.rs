@@ -1,6 +1,6 @@
 //! What follows for a task from the ends and the health of its several containers.
 
-use crate::backoff::{delay, is_restarted, is_stable};
+use crate::backoff::{is_restarted, is_stable, restart_at_ms};
 use crate::health::Standing;
 use crate::observed::{Instance, describe};
 use dray_model::several::ContainerStatus;
@@ -93,7 +93,7 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<Finished>
     }
     let exits_in_a_row =
         if is_stable(policy, exited.ran) { 1 } else { exited.earlier_exits.saturating_add(1) };
-    let delay_ms = u64::try_from(delay(policy, exits_in_a_row).as_millis()).unwrap_or(u64::MAX);
+    let until_ms = restart_at_ms(policy, exits_in_a_row, exit.at_ms);
     // A worker that exits once must not take the server beside it out of its service.
     let serves = template.companions().any(|one| one.name == exited.cause.container && !one.ports.is_empty());
     let standing = if serves || exited.failed_probe || exits_in_a_row > 1 {
@@ -102,7 +102,7 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<Finished>
     } else {
         Standing::Ready
     };
-    let restart = Backoff { until_ms: exit.at_ms.saturating_add(delay_ms), exits_in_a_row, standing };
+    let restart = Backoff { until_ms, exits_in_a_row, standing };
     restarts_separately(policy).then_some(Finished { exit, restart: Some(restart) })
 }
 
