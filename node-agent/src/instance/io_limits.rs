@@ -14,17 +14,19 @@ use std::os::unix::fs::MetadataExt;
 
 const IO_LIMITS_FILE: &str = "io-limits.json";
 
-/// Keeps the limits of a volume's task lifted until it is dropped.
+/// Keeps the limits of a task lifted until it is dropped.
 #[derive(Debug)]
 pub(crate) struct UnlimitedIo(Machine, InstanceId);
 
 impl UnlimitedIo {
-    /// `None` if no task uses the volume.
+    pub(crate) fn new(machine: &Machine, id: &InstanceId) -> UnlimitedIo {
+        lift_io_limits(machine, id);
+        UnlimitedIo(machine.clone(), id.clone())
+    }
+
+    /// Lifts the limits of the task that uses a volume. `None` if no task does.
     pub(crate) fn of(machine: &Machine, volume: &Home) -> Result<Option<UnlimitedIo>> {
-        let Some(id) = user(machine, volume)? else { return Ok(None) };
-        let guard = UnlimitedIo(machine.clone(), id);
-        lift_io_limits(machine, &guard.1);
-        Ok(Some(guard))
+        Ok(user(machine, volume)?.map(|id| UnlimitedIo::new(machine, &id)))
     }
 }
 

@@ -4,7 +4,7 @@
 //! the shim, the *mark*, tells a restarted agent which of both it finds. The mark is made before the freeze, and removed after the
 //! thaw. Of several containers, the main one is frozen first and thawed last.
 
-use crate::instance::{active, lift_io_limits, live, restore_io_limits, runtime_id};
+use crate::instance::{UnlimitedIo, active, live, runtime_id};
 use crate::machine::Machine;
 use crate::probe;
 use crate::send::resume;
@@ -68,11 +68,11 @@ fn ensure_paused(machine: &Machine, id: &InstanceId) -> Result<()> {
 }
 
 fn freeze_all(machine: &Machine, id: &InstanceId) -> Result<()> {
-    lift_io_limits(machine, id);
-    let frozen = active(machine, id)
-        .and_then(|all| all.iter().try_for_each(|member| Ok(live(machine, member)?.0.pause().map(drop)?)));
-    restore_io_limits(machine, id);
-    frozen
+    let _unlimited = UnlimitedIo::new(machine, id);
+    for member in active(machine, id)? {
+        live(machine, &member)?.0.pause()?;
+    }
+    Ok(())
 }
 
 /// Thaws a container if a user has paused it.
