@@ -1,11 +1,10 @@
-//! One of the machines has a later kernel. What goes up to it must arrive whole; what comes back down is warned of by the
-//! dry run, and arrives whole or is refused and goes on where it was.
+//! One of the machines has a later kernel. A task migrates to it and back, and the dry run warns of the way back.
 
 use crate::cluster::{Cluster, SOON};
 use crate::counter::Counter;
 use crate::machine::Kernel;
 use crate::steps::{Lab, TASK, figures, only_runs_on, seen, service, was_copied_before_the_freeze};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
 /// The machine with the later kernel, and one that has Debian 12's own.
 const LATER: &str = "machine-3";
@@ -41,29 +40,19 @@ fn has_later_kernel(lab: &mut Lab) -> Result<String> {
     Ok(release)
 }
 
-/// The dry run names both kernels. Then the task moves, by what both can do, or is refused and goes on.
+/// The dry run names both kernels. Then the task migrates, by what both can do.
 fn back_down(cluster: &Cluster, release: &str) -> Result<String> {
     let older = cluster.guest(1)?.run("uname -r", SOON)?;
     let warning = format!("the target's kernel {} is older than the source's {release}", older.trim());
     let said = cluster.ctl(&format!("migrate {TASK} --to {OLDER} --dry-run"))?;
     ensure!(flat(&said).contains(&warning), "the dry run doesn't say {warning:?}: {said}");
     let before = cluster.await_running(TASK, Some(LATER))?;
-    let known = cluster.migrations()?.len();
-    let asked = cluster.ctl(&format!("migrate {TASK} --to {OLDER} --wait --timeout 4m"));
-    let after = cluster.await_running(TASK, None)?;
-    ensure!(after.restarts == before.restarts, "it was started anew");
-    only_runs_on(cluster, &[&after.node])?;
-    let migration = cluster.migrations()?.into_iter().nth(known).context("no migration is known")?;
-    match asked {
-        Ok(_) if after.node == OLDER => {
-            was_copied_before_the_freeze(&migration).context("to the older kernel")?;
-            Ok(figures(&migration))
-        }
-        Err(_) if after.node == LATER && !migration.failure.is_empty() => {
-            Ok(format!("refused ({})", migration.failure))
-        }
-        asked => bail!("it is on {}; {asked:?}; {migration:?}", after.node),
-    }
+    let migration = cluster.migrate(TASK, OLDER)?;
+    let after = cluster.await_running(TASK, Some(OLDER))?;
+    ensure!(after.restarts == before.restarts, "it was restarted");
+    only_runs_on(cluster, &[OLDER])?;
+    was_copied_before_the_freeze(&migration).context("to the older kernel")?;
+    Ok(figures(&migration))
 }
 
 /// Without the line breaks of a table.

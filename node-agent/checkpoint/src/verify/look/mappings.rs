@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use crate::ranges::PAGE_BYTES;
 use crate::verify::Row;
-use crate::verify::container::{ProcDir, Process};
+use crate::verify::container::{ProcDir, Process, Side};
 use crate::verify::snapshot::{Snapshot, Subject};
 use crate::vmas::{self, NAMES};
 
@@ -29,14 +29,17 @@ struct Mapping {
     flags: u64,
     /// The file, and the offset in it.
     file: Option<(Arc<str>, u64)>,
+    /// Whether it is the vDSO, or another mapping that the kernel has made.
+    is_kernels: bool,
 }
 
-pub(super) fn note(process: Process, dir: &ProcDir, files: &Files, into: &mut Snapshot) -> io::Result<()> {
+pub(super) fn note(side: Side, process: Process, files: &Files, into: &mut Snapshot) -> io::Result<()> {
+    let dir = ProcDir::of(process.pid)?;
     let all = match vmas::list(process.pid) {
-        Ok(listed) => files.name(&listed, dir)?,
-        Err(_no_shortcut) => Files::default().name(&parse(&dir.read("smaps")?), dir)?,
+        Ok(listed) => files.name(&listed, &dir)?,
+        Err(_no_shortcut) => Files::default().name(&parse(&dir.read("smaps")?), &dir)?,
     };
-    for mapping in joined(all) {
+    for mapping in compared(side, all) {
         into.note(
             Row::Mappings,
             Subject::Process(process.id),
@@ -55,9 +58,10 @@ impl Files {
                 names.insert(path, last_part(&dir.mapped(&format!("map_files/{start:x}-{end:x}"))?).into());
             }
             let file = names.get(&path).map(|name| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
-            Ok(Mapping { start, end, flags: flags & compared, file })
+            let is_kernels = path == 0 && flags & NOT_EXPANDING != 0;
+            Ok(Mapping { start, end, flags: flags & compared, file, is_kernels })
         };
-        listed.iter().filter(|one| one.path != 0 || one.flags & NOT_EXPANDING == 0).map(named).collect()
+        listed.iter().map(named).collect()
     }
 }
 
@@ -94,7 +98,10 @@ fn bits(flags: &str) -> u64 {
     places.fold(0, |bits, place| bits | 1 << place)
 }
 
-fn joined(mut all: Vec<Mapping>) -> Vec<Mapping> {
+/// The source leaves out the kernel's mappings, because the target's kernel may have others. The target lists them: a task keeps
+/// the vDSO of its first kernel as ordinary memory on other kernels, and CRIU makes it the real one again when the task returns.
+fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
+    all.retain(|mapping| side == Side::Target || !mapping.is_kernels);
     all.dedup_by(|next, last| last.goes_on_with(next).then(|| last.end = next.end).is_some());
     all
 }
@@ -103,7 +110,8 @@ impl Mapping {
     fn goes_on_with(&self, next: &Self) -> bool {
         let file_at_end =
             || self.file.clone().map(|(name, offset)| (name, offset.wrapping_add(self.end - self.start)));
-        (self.end, self.flags) == (next.start, next.flags) && file_at_end() == next.file
+        (self.end, self.flags, self.is_kernels) == (next.start, next.flags, next.is_kernels)
+            && file_at_end() == next.file
     }
 }
 
@@ -142,9 +150,27 @@ mod tests {
             end: start + 0x1000,
             flags: bits(flags),
             file: offset.map(|offset| ("a".into(), offset)),
+            is_kernels: false,
         });
-        let said: Vec<_> = joined(all.collect()).iter().map(Mapping::to_string).collect();
+        let said: Vec<_> = compared(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
         assert_eq!(said, ["8K rd a+0", "4K rd a+1000", "8K rd", "4K rd wf"]);
+    }
+
+    #[test]
+    fn the_vdso_of_an_earlier_kernel_may_become_the_real_one_again() {
+        let said = |side, vdso_is_real| {
+            let all = [(0, "rd ex", vdso_is_real), (0x2000, "rd wr", false)];
+            let all = all.map(|(start, flags, is_kernels)| Mapping {
+                start,
+                end: start + 0x2000,
+                flags: bits(flags),
+                file: None,
+                is_kernels,
+            });
+            compared(side, all.into()).iter().map(Mapping::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(said(Side::Source, false), said(Side::Target, true));
+        assert_eq!(said(Side::Source, true), ["8K rd wr"]);
     }
 
     /// One node of a move may have the shortcut, and the other not.

@@ -66,7 +66,7 @@ impl Look {
     pub(super) fn mappings(container: &Container) -> io::Result<Self> {
         let (mut look, files) = (Self::default(), mappings::Files::default());
         look_at_each(&container.processes, &mut look.snapshot, |&process, into| {
-            mappings::note(process, &ProcDir::of(process.pid)?, &files, into)
+            mappings::note(container.side, process, &files, into)
         })?;
         Ok(look)
     }
