@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 # Longer than this a tier may not take, whatever hangs; QEMU ends with the program that started it.
-readonly limit=60m
+readonly limit=100m
 
 tiers=(kernel cluster)
 case ${1-} in kernel | cluster)
@@ -25,14 +25,16 @@ build_tests() {
 }
 
 tests/vm/image/build.sh
-# All of the workspace, as for the other tests: what is built for those is not built again.
-cargo build --locked --workspace --all-targets
 for tier in "${tiers[@]}"; do
-    tests=()
     if [[ $tier == kernel ]]; then
+        # All of the workspace, as for the other tests: what is built for those is not built again.
+        cargo build --locked --workspace --all-targets
         build_tests >target/vm/tests.json
-        tests=(--tests target/vm/tests.json)
+        run=(target/debug/dray-vm run kernel --tests target/vm/tests.json)
+    else
+        # Three emulated machines are slow enough with optimized programs.
+        cargo build --locked --release -p dray-scheduler -p dray-node-agent -p clusterctl -p dray-vm
+        run=(target/release/dray-vm run cluster)
     fi
-    timeout --foreground "$limit" \
-        target/debug/dray-vm run "$tier" --repository "$PWD" "${tests[@]}" "$@"
+    timeout --foreground "$limit" "${run[@]}" --repository "$PWD" "$@"
 done
