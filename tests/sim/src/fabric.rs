@@ -141,6 +141,8 @@ struct Stream {
 pub struct Fabric {
     /// Virtual time in milliseconds.
     pub now_ms: u64,
+    /// How far the wall clocks of the nodes are ahead of that. They follow the leader's, as if by NTP.
+    pub wall_ahead_ms: u64,
     /// Chance.
     pub dice: Dice,
     /// How bad network and disks are.
@@ -165,6 +167,7 @@ impl Fabric {
     pub fn new(seed: u64, trace: bool) -> Fabric {
         Fabric {
             now_ms: 0,
+            wall_ahead_ms: 0,
             dice: Dice::new(seed),
             weather: Weather::default(),
             traps: Traps::default(),

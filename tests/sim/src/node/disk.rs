@@ -85,7 +85,7 @@ impl Node {
         }
         for ((_, to), parts) in groups {
             if let (Some(to), Some(parts)) = (to, parts.into_iter().collect()) {
-                self.tell(to, Peer::Copy { at_ms: fabric.now_ms, parts }, fabric);
+                self.tell(to, Peer::Copy { at_ms: fabric.now_ms + fabric.wall_ahead_ms, parts }, fabric);
             }
         }
     }
