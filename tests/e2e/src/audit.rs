@@ -149,16 +149,25 @@ impl Cluster {
     /// # Errors
     /// When it has no processes, or has them on several nodes.
     pub fn cpu_quota(&self, task: &str) -> Result<Vec<String>> {
+        self.cgroup_files(task, "cpu", &["cpu.cfs_quota_us", "cpu.max"])
+    }
+
+    /// The contents of those control files that a task's container has, in the unified hierarchy or that of a v1 controller.
+    ///
+    /// # Errors
+    /// When it has no processes, or has them on several nodes.
+    pub fn cgroup_files(&self, task: &str, controller: &str, names: &[&str]) -> Result<Vec<String>> {
         let all = self.processes_of(task)?;
         ensure!(all.len() == 1, "{task} has processes in {:?}", all.keys());
         let pid = all.values().flatten().next().with_context(|| format!("{task} has no process"))?;
         let text = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
-        let path =
-            |line: &str| line.splitn(3, ':').nth(2).map(|path| path.trim_start_matches('/').to_owned());
-        let dirs = text.lines().filter_map(path).flat_map(|path| {
-            ["cpu", "unified", ""].map(|top| Path::new("/sys/fs/cgroup").join(top).join(&path))
+        let dirs = text.lines().filter_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+            let is_v1 = controllers.split(',').any(|other| other == controller);
+            let top = if is_v1 { controller } else { controllers.is_empty().then_some("")? };
+            Some(Path::new("/sys/fs/cgroup").join(top).join(path))
         });
-        let files = dirs.flat_map(|dir| ["cpu.cfs_quota_us", "cpu.max"].map(|file| dir.join(file)));
+        let files = dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name)));
         Ok(files.filter_map(|file| std::fs::read_to_string(file).ok()).collect())
     }
 

@@ -4,7 +4,9 @@ use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
 use dray_e2e::faults::{Action, Point};
 use dray_e2e::wait;
-use std::time::{Duration, Instant};
+use rustix::fs::{major, minor};
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 const MANIFEST: &str = "
 apiVersion: dray/v1
@@ -18,44 +20,66 @@ spec:
       - name: main
         image: busybox:1
         command: [sleep, '9999']
-        limits: { io: { writeBps: 1Mi } }
+        limits: { io: { readBps: 2Mi, writeBps: 1Mi, readIops: 200, writeIops: 100 } }
         volumes: [{ name: a, mountPath: /a, size: 32Mi }, { name: b, mountPath: /b, size: 32Mi }]
 ";
 
-/// A slow machine can only make this pass, so the lower bound is safe in a test.
-fn is_limited(cluster: &Cluster, volume: &str) -> Result<()> {
-    let output = format!("of={volume}/file");
-    wait::settled("exec", Duration::from_secs(60), || cluster.ctl(&["exec", "slow-0", "true"]).map(drop))?;
-    let began = Instant::now();
-    cluster.ctl(&[
-        "exec",
-        "slow-0",
-        "--",
-        "dd",
-        "if=/dev/zero",
-        &output,
-        "bs=64k",
-        "count=32",
-        "oflag=direct",
-    ])?;
-    ensure!(began.elapsed() > Duration::from_millis(1500), "2 MiB took only {:?}", began.elapsed());
-    Ok(())
+const TASK: &str = "slow-0";
+/// Bytes read and written, and read and write requests.
+const LIMITS: &[&str] = &["2097152", "1048576", "200", "100"];
+
+/// Waits until the kernel has these limits for each volume's device, and no others.
+fn kernel_has(cluster: &Cluster, limits: &[&str]) -> Result<()> {
+    const FILES: [&str; 5] = [
+        "blkio.throttle.read_bps_device",
+        "blkio.throttle.write_bps_device",
+        "blkio.throttle.read_iops_device",
+        "blkio.throttle.write_iops_device",
+        "io.max",
+    ];
+    wait::settled("the limits", Duration::from_secs(60), || {
+        let files = cluster.cgroup_files(TASK, "blkio", &FILES)?;
+        let pid = cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
+        for volume in ["a", "b"] {
+            let device = std::fs::metadata(format!("/proc/{pid}/root/{volume}"))?.dev();
+            let device = format!("{}:{} ", major(device), minor(device));
+            // `7:3 1048576` in v1, and `7:3 rbps=max wbps=1048576 ...` in v2.
+            let lines =
+                files.iter().flat_map(|file| file.lines()).filter_map(|line| line.strip_prefix(&device));
+            let found =
+                lines.flat_map(|line| line.split([' ', '='])).filter(|word| word.parse::<u64>().is_ok());
+            ensure!(found.eq(limits.iter().copied()), "volume {volume} is {device}: {files:?}");
+        }
+        Ok(())
+    })
 }
 
 #[test]
-fn limits_hold_after_committed_and_aborted_migrations() -> Result<()> {
+fn limits_come_back_after_everything_that_lifts_them() -> Result<()> {
     with("io", Size { schedulers: 1, nodes: 2 }, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(MANIFEST)?;
-        let source = cluster.running("slow-0")?.node;
+        let source = cluster.running(TASK)?.node;
         let target = cluster.node_names().into_iter().find(|node| *node != source).context("one node")?;
-        is_limited(cluster, "/a")?;
+        kernel_has(cluster, LIMITS)?;
+
         let failure = cluster.failpoint(&source, Point::SourceFrozen, Action::Fail)?;
-        ensure!(cluster.migration_over(&cluster.migrate("slow-0", &target)?)?.phase == "aborted");
+        ensure!(cluster.migration_over(&cluster.migrate(TASK, &target)?)?.phase == "aborted");
         drop(failure);
-        is_limited(cluster, "/a")?;
-        cluster.moved("slow-0", &target)?;
-        is_limited(cluster, "/b")?;
+        kernel_has(cluster, LIMITS)?;
+
+        for verb in
+            [&["pause", TASK][..], &["checkpoint", "create", TASK], &["volume", "export", TASK, "-o", "-"]]
+        {
+            ensure!(cluster.ctl_output(verb, b"")?.status.success(), "{verb:?} failed");
+            if verb[0] == "pause" {
+                cluster.ctl(&["unpause", TASK])?;
+            }
+            kernel_has(cluster, LIMITS).with_context(|| verb.join(" "))?;
+        }
+
+        cluster.moved(TASK, &target)?;
+        kernel_has(cluster, LIMITS)?;
         cluster.ctl(&["delete", "workload", "slow"]).map(drop)
     })
 }

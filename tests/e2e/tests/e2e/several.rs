@@ -356,3 +356,36 @@ fn a_task_migrates_while_its_sidecar_waits_to_restart() -> Result<()> {
         cluster.ctl(&["delete", "workload", "loop"]).map(drop)
     })
 }
+
+#[test]
+fn a_sidecar_is_still_watched_while_the_main_container_waits_to_restart() -> Result<()> {
+    with("survivor", Size { schedulers: 1, nodes: 1 }, |cluster| {
+        cluster.import("busybox")?;
+        let volumes = json!({"volumes": [{"name": "v", "mountPath": "/v", "size": "16Mi"}]});
+        let main = script(
+            "main",
+            "until [ -e /v/side ]; do sleep 0.1; done; touch /v/main; exit 5",
+            volumes.clone(),
+        );
+        let side = script(
+            "side",
+            "touch /v/side; until [ -e /v/main ]; do sleep 0.1; done; sleep 2; exit 6",
+            volumes,
+        );
+        let template = json!({"stopGrace": "0s", "restart": {"backoff": "5m"}, "containers": [main, side]});
+        let spec = json!({"kind": "service", "template": template});
+        cluster.apply(
+            &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "both"}, "spec": spec})
+                .to_string(),
+        )?;
+        wait::settled("both exits", SOON, || {
+            let task: Value = serde_json::from_str(&cluster.ctl(&["get", "task", "both-0", "-o", "json"])?)?;
+            ensure!(
+                [0, 1].map(|at| task["containers"][at]["lastExit"]["code"].as_i64()) == [Some(5), Some(6)],
+                "{task}"
+            );
+            Ok(())
+        })?;
+        cluster.ctl(&["delete", "workload", "both"]).map(drop)
+    })
+}
