@@ -296,7 +296,7 @@ fn cgroup_mounts(
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
-    // The hierarchy of devices is the node's business, and a container must have the same mounts on every node.
+    // The `devices` and `blkio` hierarchies belong to the node, and a container must have the same mounts on every node.
     let shown = cgroup
         .hierarchies
         .iter()

@@ -11,11 +11,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::image::ImageError;
+use super::image::{ImageError, MAGIC_BYTES};
 use crate::guard::IMAGE_BYTES_MAX;
 use crate::guard::wire::{self, Malformed, Message};
-
-const MAGIC_BYTES: usize = 8;
 
 // The fields and flags of CRIU's `mm.proto` and `vma.proto`.
 const MAPPINGS: u32 = 14;

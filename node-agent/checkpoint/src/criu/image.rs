@@ -31,7 +31,7 @@ use thiserror::Error;
 const INVENTORY_MAGIC_BYTES: usize = 4;
 
 /// All other images begin with two magic numbers.
-const MAGIC_BYTES: usize = 8;
+pub(crate) const MAGIC_BYTES: usize = 8;
 
 /// The number of the field `pstree_entry.threads`. The entry of the root comes first.
 const THREADS: u32 = 5;

@@ -19,13 +19,12 @@ use prost::Message;
 use rustix::fs::makedev;
 
 use super::{Terminal, TerminalError};
+use crate::criu::image::MAGIC_BYTES;
 
 /// The image with all open files.
 const FILES: &str = "files.img";
 /// The image with the settings of terminals. CRIU writes it only if a terminal is open.
 const SETTINGS: &str = "tty-info.img";
-/// Both images begin with two magic numbers.
-const MAGIC_BYTES: usize = 8;
 /// CRIU's number for a file that is opened by its path, in [`File::kind`].
 const NAMED: u32 = 1;
 

@@ -20,7 +20,8 @@ use crate::dirty::maps::may_be_old_vdso;
 use crate::dirty::{PageBatch, ReadError, read_pages};
 use crate::ranges::{PAGE_BYTES, Ranges, Span};
 
-/// The name of the checksums within the directory of the images. CRIU ignores the file.
+/// The name of the checksums within the directory of the images. CRIU ignores the file. The target reads at most
+/// [`bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5 TiB of memory.
 pub(crate) const FILE: &str = "dray-contents.json";
 
 /// The bits of a `pagemap` entry for a page that is in memory or in swap (the kernel's pagemap.rst).

@@ -17,6 +17,7 @@ use super::Row;
 use super::container::{Container, ProcDir};
 use super::look::namespaces::directory;
 use super::snapshot::{Fact, Snapshot, Subject};
+use crate::criu::image::MAGIC_BYTES;
 use crate::guard::wire::{self, Malformed, Message};
 use crate::inject::{Visit, visit};
 use crate::ranges::PAGE_BYTES;
@@ -26,7 +27,6 @@ const FILE: &str = "its file";
 
 /// CRIU's image of open files, and its fields (`fdinfo.proto`, `sk-unix.proto`).
 const IMAGE: &str = "files.img";
-const MAGIC_BYTES: usize = 8;
 const FILE_UNIX: u32 = 16;
 const UNIX_INODE: u32 = 2;
 const UNIX_DELETED: u32 = 15;

@@ -7,8 +7,8 @@ use crate::command::Op;
 use crate::place::{Needs, Ranking, Room, way_to_room};
 use crate::replication::{FailoverBlocker, VolumeGroup};
 use crate::state::State;
-use dray_model::ids::{CheckpointName, NodeName};
-use dray_model::{Liveness, Task, TaskPhase, Workload};
+use dray_model::ids::CheckpointName;
+use dray_model::{Task, TaskPhase, Workload};
 
 pub(super) fn plan_placements<'a>(room: &mut Room<'a>, plan: &mut Plan) {
     let state = room.state();
@@ -67,7 +67,7 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
         return Some(format!("waits for its turn: {} at a time", job.parallelism));
     }
     let needs = Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
-    if let Some(home) = needs.home.as_ref().filter(|home| is_lost(state, &home.node)) {
+    if let Some(home) = needs.home.as_ref().filter(|home| !state.is_ready(&home.node)) {
         let volume = home.volume.as_ref().map(|volume| format!(": volume {volume} is there"));
         let failover = why_no_failover(state, task).unwrap_or_default();
         return Some(format!(
@@ -106,10 +106,6 @@ fn why_no_failover(state: &State, task: &Task) -> Option<String> {
         FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
     };
     Some(format!(", and {blocker}{remedy}"))
-}
-
-fn is_lost(state: &State, node: &NodeName) -> bool {
-    state.node(node).is_none_or(|node| node.liveness == Liveness::Lost)
 }
 
 fn no_node(ranking: &Ranking<'_>) -> String {
