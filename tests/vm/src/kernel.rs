@@ -80,9 +80,9 @@ fn kernel_tests(lab: &mut Lab) -> Result<String> {
     Ok(format!("{passed} tests"))
 }
 
-/// The commands that run all tests of a program. The runtime's moves take too long for one.
+/// The commands that run all tests of a program. Those that handle much memory take too long for one.
 fn parts(lab: &Lab, program: &str) -> Result<Vec<String>> {
-    if program != "runtime-migrate" {
+    if !["runtime-migrate", "checkpoint-pager"].contains(&program) {
         return Ok(vec![program.to_owned()]);
     }
     let listed = lab.cluster.guest(1)?.run(&format!("{MOUNT}/tests/{program} --list"), SOON)?;
