@@ -80,8 +80,9 @@ impl Accidents {
     pub fn check(&self, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
         for (node, instance, life) in self.containers.iter().flatten() {
             let container = nodes.get(node).and_then(|node| node.kernel.containers.get(instance));
-            if !container.is_some_and(|container| container.life == *life && container.state == Run::Running)
-            {
+            // A scheduled checkpoint may freeze it for a moment.
+            let is_alive = |state| matches!(state, Run::Running | Run::Frozen);
+            if !container.is_some_and(|container| container.life == *life && is_alive(container.state)) {
                 return Err(Broken::StoppedByAccident { instance: instance.clone(), node: *node });
             }
         }
