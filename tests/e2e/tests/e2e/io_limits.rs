@@ -68,9 +68,11 @@ fn limits_come_back_after_everything_that_lifts_them() -> Result<()> {
         drop(failure);
         kernel_has(cluster, LIMITS)?;
 
-        for verb in
-            [&["pause", TASK][..], &["checkpoint", "create", TASK], &["volume", "export", TASK, "-o", "-"]]
-        {
+        for verb in [
+            &["pause", TASK][..],
+            &["checkpoint", "create", TASK, "--leave-running"],
+            &["volume", "export", TASK, "-o", "-"],
+        ] {
             ensure!(cluster.ctl_output(verb, b"")?.status.success(), "{verb:?} failed");
             if verb[0] == "pause" {
                 cluster.ctl(&["unpause", TASK])?;

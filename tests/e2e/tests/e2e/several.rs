@@ -372,7 +372,7 @@ fn a_sidecar_is_still_watched_while_the_main_container_waits_to_restart() -> Res
             "touch /v/side; until [ -e /v/main ]; do sleep 0.1; done; sleep 2; exit 6",
             volumes,
         );
-        let template = json!({"stopGrace": "0s", "restart": {"backoff": "5m"}, "containers": [main, side]});
+        let template = json!({"stopGrace": "0s", "restart": {"backoff": "5m", "backoffMax": "5m"}, "containers": [main, side]});
         let spec = json!({"kind": "service", "template": template});
         cluster.apply(
             &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "both"}, "spec": spec})
