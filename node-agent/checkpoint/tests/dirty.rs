@@ -355,4 +355,7 @@ fn follow(engine: Engine, rounds: u32, role: &str) {
         thread::sleep(Duration::from_millis(3));
     }
     eprintln!("{} pages sent, {last} processes at last", target.sent);
+    let state =
+        procfs::process::Process::new(program.pid()).and_then(|process| process.stat()).expect("its state");
+    assert!(state.state != 'Z' || state.num_threads > 1, "the program has died, so nothing was compared");
 }

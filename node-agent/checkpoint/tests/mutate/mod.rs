@@ -50,7 +50,7 @@ pub fn obey(say: impl Fn(&str)) {
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
     let start = unsafe { mmap_anonymous(ptr::null_mut(), 64 * PAGE, access, MapFlags::PRIVATE) };
     let mut own = Mutator::new(1);
-    let mapping = Mapping { start: start.expect("mmap").addr(), pages: 64, writable: true };
+    let mapping = Mapping { start: start.expect("mmap").addr(), pages: 64, writable: true, pages_max: 64 };
     own.mappings.push(mapping);
     let touch = |page: usize, write: bool| {
         let at = ptr::with_exposed_provenance_mut::<u8>(mapping.start + page * PAGE);
@@ -90,6 +90,8 @@ struct Mapping {
     start: usize,
     pages: usize,
     writable: bool,
+    /// How far it may grow.
+    pages_max: usize,
 }
 
 impl Mutator {
@@ -130,13 +132,21 @@ impl Mutator {
     }
 
     fn map(&mut self) {
-        let pages = if self.random.random_ratio(1, 10) { MOST } else { self.random.random_range(1..80) };
+        let file = self.random.random_ratio(1, 4).then(|| File::open("/proc/self/exe").expect("a program"));
+        // Beyond a file's end lies SIGBUS, and this program is short once it is stripped.
+        let file_pages = file
+            .as_ref()
+            .map(|file| usize::try_from(file.metadata().expect("a size").len()).expect("a size") / PAGE);
+        let pages_max = file_pages.map_or(usize::MAX, |pages| pages - 100).min(MOST + 100);
+        let pages = if self.random.random_ratio(1, 10) {
+            MOST.min(pages_max)
+        } else {
+            self.random.random_range(1..80)
+        };
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // Often where one has just been.
         let hint = self.mappings.last().map_or(0, |last| last.start.wrapping_sub(pages * PAGE));
         let (hint, length) = (ptr::without_provenance_mut(hint), pages * PAGE);
-        // Some pages of a file that is long enough: this program.
-        let file = self.random.random_ratio(1, 4).then(|| File::open("/proc/self/exe").expect("a program"));
         let offset = PAGE as u64 * self.random.random_range(0..100);
         // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
         let start = unsafe {
@@ -145,7 +155,7 @@ impl Mutator {
                 None => mmap_anonymous(hint, length, access, MapFlags::PRIVATE),
             }
         };
-        let mapping = Mapping { start: start.expect("mmap").addr(), pages, writable: true };
+        let mapping = Mapping { start: start.expect("mmap").addr(), pages, writable: true, pages_max };
         if pages == MOST && self.random.random() {
             self.advise(mapping, 0..pages, Advice::LinuxHugepage);
         }
@@ -209,7 +219,7 @@ impl Mutator {
 
     fn move_or_grow(&mut self, at: usize) {
         let mapping = self.mappings[at];
-        let pages = (mapping.pages + self.random.random_range(1..20)).min(MOST + 100);
+        let pages = (mapping.pages + self.random.random_range(1..20)).min(mapping.pages_max);
         let start = ptr::with_exposed_provenance_mut::<c_void>(mapping.start);
         // SAFETY: a mapping of this thread's own, remembered by its new address only.
         let moved = unsafe { mremap(start, mapping.pages * PAGE, pages * PAGE, MremapFlags::MAYMOVE) };
