@@ -87,8 +87,8 @@ struct WorkloadSpec {
     allow_from: Option<BTreeSet<WorkloadName>>,
     #[serde(default, with = "Egress")]
     egress: spec::Egress,
-    #[serde(default, with = "Affinity")]
-    affinity: spec::Affinity,
+    #[serde(default, with = "SessionAffinity")]
+    session_affinity: spec::SessionAffinity,
     #[serde(default, skip_serializing_if = "is_default")]
     unready_fallback: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -103,10 +103,11 @@ enum Egress {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::Affinity", rename_all = "lowercase")]
-enum Affinity {
+#[serde(remote = "spec::SessionAffinity", rename_all = "lowercase")]
+enum SessionAffinity {
     None,
-    Client,
+    #[serde(rename = "clientIP")]
+    ClientIp,
 }
 
 fn one() -> u32 {
@@ -632,7 +633,7 @@ mod tests {
             cron: Some(cron()),
             allow_from: Some(["web".parse().unwrap(), "node".parse().unwrap()].into()),
             egress: spec::Egress::None,
-            affinity: spec::Affinity::Client,
+            session_affinity: spec::SessionAffinity::ClientIp,
             unready_fallback: true,
             hosts: [("db".into(), "shop-db".into())].into(),
             update: update::UpdatePolicy {

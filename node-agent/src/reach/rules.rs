@@ -5,14 +5,14 @@ use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::{self, Catalog};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
-use dray_model::spec::{Affinity, Egress, NetworkPolicy, Protocol};
+use dray_model::spec::{Egress, NetworkPolicy, Protocol, SessionAffinity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 /// Whom each service address stands for.
 pub(super) fn services(catalog: &Catalog) -> BTreeMap<Ipv4Addr, Service> {
     let service = |service: &catalog::Service| {
-        let sticky = service.affinity == Affinity::Client;
+        let sticky = service.session_affinity == SessionAffinity::ClientIp;
         Some((service.address?, Service { tasks: service.ready().collect(), sticky }))
     };
     catalog.services.values().filter_map(service).collect()
@@ -82,7 +82,7 @@ fn published(
 ) -> impl Iterator<Item = ((Transport, u16), Published)> {
     let ready: BTreeSet<Ipv4Addr> = service.ready().collect();
     let near: BTreeSet<Ipv4Addr> = ready.intersection(here).copied().collect();
-    let sticky = service.affinity == Affinity::Client;
+    let sticky = service.session_affinity == SessionAffinity::ClientIp;
     let tasks = if sticky || near.is_empty() { &ready } else { &near };
     let to = Service { tasks: tasks.iter().copied().collect(), sticky };
     service.ports.iter().filter_map(move |port| {

@@ -1,7 +1,7 @@
 //! What every node knows of all workloads: what they are called, who of their tasks is ready, and which ports lead to them.
 
 use crate::ids::WorkloadName;
-use crate::spec::{Affinity, Port};
+use crate::spec::{Port, SessionAffinity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -38,7 +38,7 @@ pub struct Service {
     /// What its containers listen on.
     pub ports: Vec<Port>,
     /// How a client's connections are shared out.
-    pub affinity: Affinity,
+    pub session_affinity: SessionAffinity,
 }
 
 /// A task of a service.

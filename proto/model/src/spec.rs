@@ -58,7 +58,7 @@ pub struct WorkloadSpec {
     pub egress: Egress,
     /// How a client's connections are shared out among its tasks.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub affinity: Affinity,
+    pub session_affinity: SessionAffinity,
     /// Whether connections go to its running tasks while none is ready. Otherwise they are refused.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unready_fallback: bool,
@@ -103,12 +103,13 @@ pub enum Egress {
 /// How the connections of a client are shared out among the tasks of a workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Affinity {
+pub enum SessionAffinity {
     /// By chance.
     #[default]
     None,
     /// All go to the same task, as long as that one is ready.
-    Client,
+    #[serde(rename = "clientIP")]
+    ClientIp,
 }
 
 impl WorkloadSpec {

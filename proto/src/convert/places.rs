@@ -6,7 +6,7 @@ use crate::v1 as wire;
 use dray_model::catalog::{CatalogChange, Member, Node, Service};
 use dray_model::ids::WorkloadName;
 use dray_model::places::{Places, Wish};
-use dray_model::spec::Affinity;
+use dray_model::spec::SessionAffinity;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -94,7 +94,7 @@ fn wired(name: WorkloadName, service: Service) -> wire::Service {
         address: service.address.map(|address| address.to_string()).unwrap_or_default(),
         tasks: service.tasks.into_iter().map(task).collect(),
         ports: service.ports.into_iter().map(Into::into).collect(),
-        client_affinity: service.affinity == Affinity::Client,
+        client_affinity: service.session_affinity == SessionAffinity::ClientIp,
     }
 }
 
@@ -130,7 +130,7 @@ impl TryFrom<wire::Service> for Service {
             address: optional(&service.address, "catalog.address")?,
             tasks: service.tasks.iter().map(task).collect::<Result<_, Invalid>>()?,
             ports: super::each(service.ports)?,
-            affinity: super::spec::affinity(service.client_affinity),
+            session_affinity: super::spec::session_affinity(service.client_affinity),
         })
     }
 }
@@ -152,7 +152,7 @@ mod tests {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),
             tasks: [(3, Member { ip: task, ready: true, gone: true })].into(),
             ports: vec![Port { name: "web".into(), port: 80, protocol: Protocol::Udp, publish: Some(81) }],
-            affinity: Affinity::Client,
+            session_affinity: SessionAffinity::ClientIp,
         };
         let services = [("shop".parse().unwrap(), Some(service)), ("old".parse().unwrap(), None)].into();
         let known = Node { ip: gone, public_key: "key".into(), mtu: 1450 };

@@ -100,7 +100,7 @@ impl From<WorkloadSpec> for wire::WorkloadSpec {
             job: spec.job.map(Into::into),
             cron: spec.cron.map(Into::into),
             network: Some(network.into()),
-            client_affinity: spec.affinity == spec::Affinity::Client,
+            client_affinity: spec.session_affinity == spec::SessionAffinity::ClientIp,
             unready_fallback: spec.unready_fallback,
         }
     }
@@ -131,8 +131,8 @@ impl TryFrom<wire::NetworkPolicy> for spec::NetworkPolicy {
     }
 }
 
-pub(super) fn affinity(of_client: bool) -> spec::Affinity {
-    if of_client { spec::Affinity::Client } else { spec::Affinity::None }
+pub(super) fn session_affinity(of_client: bool) -> spec::SessionAffinity {
+    if of_client { spec::SessionAffinity::ClientIp } else { spec::SessionAffinity::None }
 }
 
 impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
@@ -157,7 +157,7 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
             allow_from: network.allow_from,
             egress: network.egress,
             hosts: network.hosts,
-            affinity: affinity(spec.client_affinity),
+            session_affinity: session_affinity(spec.client_affinity),
             unready_fallback: spec.unready_fallback,
         })
     }
@@ -429,7 +429,7 @@ mod tests {
         serde_json::from_value(serde_json::json!({
             "kind": "service", "replicas": 0, "onNodeLoss": "wait",
             "mayBeMissing": 1,
-            "allowFrom": ["web", "node"], "egress": "none", "affinity": "client", "unreadyFallback": true,
+            "allowFrom": ["web", "node"], "egress": "none", "sessionAffinity": "clientIP", "unreadyFallback": true,
             "hosts": {"db": "shop-db"},
             "update": {"atOnce": 2, "minReady": "0s", "deadline": "5s", "onFailure": "pause"},
             "migration": {"mode": "precopy", "timeout": "5s", "downtimeBudget": "250ms", "onTimeout": "force", "verify": "contents",

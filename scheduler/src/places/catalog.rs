@@ -121,7 +121,7 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
         address: workload.service_ip,
         tasks: state.tasks_of(name).map(member).collect(),
         ports: workload.spec.template.ports().cloned().collect(),
-        affinity: workload.spec.affinity,
+        session_affinity: workload.spec.session_affinity,
     })
 }
 

@@ -44,7 +44,7 @@ items:
       deadline: 10m
       onFailure: rollback
     egress: all
-    affinity: none
+    sessionAffinity: none
   status:
     running: 2
     ready: 1
@@ -379,7 +379,7 @@ items:
         deadline: 10m
         onFailure: rollback
       egress: all
-      affinity: none
+      sessionAffinity: none
   file:
     digest: sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
     sizeBytes: 11534336
@@ -446,7 +446,7 @@ items:
         deadline: 10m
         onFailure: rollback
       egress: all
-      affinity: none
+      sessionAffinity: none
   holders: []
   createdAt: "2023-11-14T22:13:20.000Z"
 - apiVersion: dray/v1
@@ -501,7 +501,7 @@ items:
         deadline: 10m
         onFailure: rollback
       egress: all
-      affinity: none
+      sessionAffinity: none
   file:
     digest: sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
     sizeBytes: 11534336
