@@ -123,6 +123,8 @@ pub struct Converge {
     /// Since when it has been there, or since when what is left doesn't shrink.
     stepped: Option<Duration>,
     progress: Option<Progress>,
+    /// Whether further throttling has been found to cost more than it saves.
+    is_throttling_futile: bool,
 }
 
 /// The last time that what is left has shrunk at the last step of the ladder.
@@ -138,7 +140,16 @@ impl Converge {
     /// measured, if there was one.
     pub fn new(rules: Rules, bandwidth: Option<u64>) -> Converge {
         let speeds = Speeds::new(bandwidth.unwrap_or(BANDWIDTH_ASSUMED));
-        Converge { rules, speeds, before: None, polished: 0, steps: 0, stepped: None, progress: None }
+        Converge {
+            rules,
+            speeds,
+            before: None,
+            polished: 0,
+            steps: 0,
+            stepped: None,
+            progress: None,
+            is_throttling_futile: false,
+        }
     }
 
     /// Bytes per second, as far as is known by now.
@@ -204,6 +215,14 @@ impl Converge {
     /// a task down for less than that isn't worth it.
     fn fits(&self, estimate: &Estimate) -> bool {
         estimate.left() <= self.room(estimate.fixed)
+            || (self.is_throttling_futile && estimate.left() <= estimate.fixed)
+    }
+
+    /// Whether a step of the ladder takes a larger share of the task's CPU than it can save of the freeze. That only counts if the
+    /// fixed part is most of the freeze and misses the budget by itself: otherwise the user's budget is worth the throttling.
+    fn is_futile(&self, permille: u32, estimate: &Estimate) -> bool {
+        let (left, fixed) = (estimate.left(), estimate.fixed);
+        fixed >= self.rules.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
     }
 
     fn room(&self, fixed: Duration) -> Duration {
@@ -271,6 +290,10 @@ impl Converge {
             return (send, "files that were written a moment ago have to be read once more".into());
         }
         match LADDER.get(self.steps) {
+            Some(permille) if self.is_futile(*permille, estimate) => {
+                self.is_throttling_futile = true;
+                (send, "throttling would cost the task more than it saves of the freeze".into())
+            }
             Some(permille) => {
                 self.steps += 1;
                 self.stepped = Some(measured.elapsed);

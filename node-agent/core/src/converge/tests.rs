@@ -69,6 +69,27 @@ fn rounds_go_on_while_they_shrink_the_freeze() {
 }
 
 #[test]
+fn a_task_is_not_throttled_by_more_than_that_saves_of_its_freeze() {
+    let verdicts = |pending_mb: u64| {
+        let mut converge = Converge::new(rules(), Some(100 * MB));
+        [0, 1, 2, 3].map(|round| {
+            let (elapsed, dirtied_in) = (ms(round * 1000), ms(pending_mb * 10));
+            let measured = Measured {
+                elapsed,
+                memory_bytes: pending_mb * MB,
+                dirtied_in,
+                fixed: ms(1400),
+                ..Measured::default()
+            };
+            kind(converge.next(&measured, Leave::WhenReady).verdict)
+        })
+    };
+    // 200 ms of 1.6 s aren't worth 30 % of the task's CPU. 1 s of 2.4 s is, but not 50 %.
+    assert_eq!(verdicts(20)[..3], ["send", "send", "freeze"]);
+    assert_eq!(verdicts(100), ["send", "throttle", "send", "freeze"]);
+}
+
+#[test]
 fn a_task_that_fits_but_writes_as_fast_as_it_is_copied_is_frozen() {
     check(rules(), Leave::WhenReady, &[(0, 1000, 0, "send"), (10_000, 5, 50, "freeze")]);
 }
