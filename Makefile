@@ -8,12 +8,15 @@ MAKEFLAGS += --no-builtin-rules
 TOOLS := $(CURDIR)/target/tools
 DENY := $(firstword $(shell command -v cargo-deny) $(TOOLS)/bin/cargo-deny)
 
+# Where the traces for `make replay` are. They are not part of the repository.
+TRACES ?= ../shared/traces
+
 PROGRAMS := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := -p dray-scheduler -p dray-node-agent -p clusterctl -p dray-e2e \
 	--bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup images demo sim soak test test-all campaigns test-upgrade test-vm programs lint check bench clean
+.PHONY: help setup images demo sim soak test test-all campaigns test-upgrade test-vm programs lint check bench replay clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -25,7 +28,7 @@ images: setup ## make the example images in target/images
 	examples/images/build.sh
 	examples/images/build.sh python
 
-demo: images ## Redis moves there and back, a leader dies, PostgreSQL is drained under pgbench; a table of it all
+demo: images ## a hot node is relieved by itself; Redis moves there and back, a leader dies, PostgreSQL is drained under pgbench; a table of it all
 	cargo build --locked --release $(DEMO)
 	target/release/dray-demo
 
@@ -80,6 +83,11 @@ bench: images ## figures beside plain CRIU, podman and runc (target/bench/report
 	command -v dnsmasq >/dev/null || apt-get -qq --yes --no-install-recommends install dnsmasq-base >/dev/null
 	cargo build --locked --release $(PROGRAMS)
 	target/release/dray-bench
+	$(MAKE) replay
+
+replay: ## the balancer on traces of real clusters (TRACES=DIRECTORY), and the time of a round with 5,000 nodes
+	cargo build --locked --release -p dray-sim
+	target/release/dray-replay $(TRACES)
 
 clean: ## remove what was built
 	cargo clean

@@ -8,6 +8,8 @@ const FILES: &[&str] = &[
     "dray/v1/resources.proto",
     "dray/v1/images.proto",
     "dray/v1/api.proto",
+    "dray/v1/usage.proto",
+    "dray/v1/balancer.proto",
     "dray/v1/containers.proto",
     "dray/v1/agent.proto",
     "dray/v1/peer.proto",

@@ -1,10 +1,10 @@
 //! The command line: all commands of `clusterctl` and their help.
 
 use crate::cmd::{
-    apply, attach, changes, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
-    describe, drain, edit, exec, explain, get, image, label, local, logs, migrate, pause, port_forward,
-    proxy, rebalance, registry, rename, restart, rollout, run, scale, secret, stats, top, version, volume,
-    wait,
+    apply, attach, balancer, changes, checkpoint, cluster, commit, completion, convert, cordon, cp, debug,
+    delete, describe, drain, edit, exec, explain, get, image, label, local, logs, migrate, pause,
+    port_forward, proxy, rebalance, registry, rename, restart, rollout, run, scale, secret, stats, taint,
+    top, version, volume, wait, why,
 };
 use crate::connection::Connection;
 use clap::{Parser, Subcommand};
@@ -18,7 +18,8 @@ Examples:
                                                move a task while it runs
   clusterctl logs -f redis-0                   follow the output of a task
   clusterctl drain node-1                      move all tasks away from a node
-  clusterctl rebalance                         spread the tasks evenly over the nodes
+  clusterctl top nodes                         show the load; tasks migrate off a hot node by themselves
+  clusterctl why redis-0                       ask why a task is where it is
 
 Without --server and --socket, clusterctl uses the schedulers of the local cluster (in
 $DRAY_LOCAL_DIR, or /var/lib/dray/local if that isn't set), then the scheduler that runs on this
@@ -78,7 +79,7 @@ pub(crate) enum Command {
     Attach(attach::Args),
     /// Copy files between this machine and a task
     Cp(cp::Args),
-    /// List the processes of a task
+    /// Show what nodes and tasks use, or list the processes of a task
     Top(top::Args),
     /// Show what tasks use: processor, memory, network, disk
     Stats(stats::Args),
@@ -102,14 +103,20 @@ pub(crate) enum Command {
     Checkpoint(checkpoint::Args),
     /// Set and remove labels of a node
     Label(label::Args),
+    /// Reserve a node for the workloads that tolerate its taints
+    Taint(taint::Args),
     /// Let no new tasks onto a node
     Cordon(cordon::Args),
     /// Let new tasks onto a node again
     Uncordon(cordon::UncordonArgs),
     /// Move all tasks away from a node, and let no new ones onto it
     Drain(drain::Args),
-    /// Spread the running tasks evenly over the nodes
+    /// Start the migrations that the balancer recommends, or show them
     Rebalance(rebalance::Args),
+    /// Show or change how tasks migrate by themselves to balance load
+    Balancer(balancer::Args),
+    /// Explain why a task is where it is, or what the balancer makes of a node
+    Why(why::Args),
     /// Pull, build, push, list and delete images
     Image(image::Args),
     /// Log in to registries, and say how nodes reach them
@@ -207,6 +214,12 @@ mod tests {
         "drain node-1 --connections 5m",
         "rebalance",
         "rebalance --moves 3 --dry-run -o json",
+        "balancer --mode consolidate --eagerness 2 --quiet-hours none",
+        "why node node-1 -o json",
+        "top tasks web",
+        "taint node node-1 gpu old-",
+        "local up --node-cpu 0.5 --node-memory 512Mi",
+        "local add-node",
         "explain",
         "convert -p shop --profile a --env-file b -o json",
         "image import redis.tar --name redis:7",

@@ -384,10 +384,11 @@ fn a_drain_goes_on_when_nobody_waits_for_it() {
 
 #[test]
 fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
-    let load = |node: &str, before_permille, after_permille| wire::NodeLoad {
+    let shares = |cpu_permille| Some(wire::LoadShares { cpu_permille, memory_permille: 200 });
+    let load = move |node: &str, before, after| wire::NodeLoad {
         node: node.into(),
-        before_permille,
-        after_permille,
+        before: shares(before),
+        after: shares(after),
     };
     let script = || Script {
         rebalance: Box::new(move |request| {
@@ -401,7 +402,11 @@ fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
             };
             Ok(wire::RebalanceResponse {
                 migrations: vec![migration],
-                reasons: [("web-1".into(), "spread: 2 of web on node-1".into())].into(),
+                plans: [(
+                    "web-1".into(),
+                    wire::PlannedMigration { reason: "spread".into(), expected_freeze_ms: 90 },
+                )]
+                .into(),
                 loads: vec![load("node-1", 585, 488), load("node-3", 0, 97)],
                 blocked: vec![wire::Blocked { task: "db-0".into(), reason: "it never moves".into() }],
             })
@@ -412,13 +417,13 @@ fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
     assert_eq!(
         out,
         "\
-TASK    PLAN                          WHY
-web-1   moves from node-1 to node-3   spread: 2 of web on node-1
-db-0    can't move                    it never moves
+TASK    PLAN                                       WHY
+web-1   node-1 to node-3, frozen for about 90 ms   spread
+db-0    can't move                                 it never moves
 
-NODE     FULL   THEN
-node-1   59%    49%
-node-3   0%     10%
+NODE     CPU   CPU AFTER   MEMORY   MEMORY AFTER
+node-1   59%   49%         20%      20%
+node-3   0%    10%         20%      20%
 "
     );
     assert_eq!(
@@ -428,7 +433,7 @@ node-3   0%     10%
     let (_, json, _) = Schedulers::new().with(script()).run("rebalance --moves 1 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(
-        (&json["migrations"][0]["task"], &json["nodes"][1]["afterPermille"]),
+        (&json["migrations"][0]["task"], &json["nodes"][1]["after"]["cpuPermille"]),
         (&"web-1".into(), &97.into())
     );
 }

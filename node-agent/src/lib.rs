@@ -21,6 +21,7 @@
 //! life        makes, starts, watches, stops and removes containers
 //! send        the first half of a move: copies a container, freezes it, sends it; also takes checkpoints
 //! probe       asks containers whether they work
+//! usage       measures what tasks use, for the balancer
 //! checkpoint  the checkpoints' files: their format, and which of them this node keeps
 //! images      which container images this node keeps; pulls from registries, and pushes to them
 //! secrets     gives containers their secrets and configurations
@@ -63,6 +64,7 @@ mod send;
 mod serve;
 pub mod telemetry;
 mod transfer;
+mod usage;
 mod volumes;
 
 use anyhow::{Context as _, Result};
@@ -139,6 +141,8 @@ async fn serve(config: Config) -> Result<()> {
     let task = Node::restore(parts, ends, &contact).await?;
     checkpoint::find(&checkpoints).await?;
     let volumes = Volumes::new(&machine, &node);
+    let usage = tokio::sync::watch::Sender::default();
+    let measuring = usage::keep(machine.clone(), node.clone(), usage.clone());
     let news = News {
         reports: task.reports(),
         images: images.watch(),
@@ -147,6 +151,7 @@ async fn serve(config: Config) -> Result<()> {
         discarded_volumes: volumes.discarded.subscribe(),
         copied_volumes: volumes.copied.subscribe(),
         disk_pressure: volumes.disk_pressure.subscribe(),
+        usage,
     };
     let follower = leader::Agent { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
     let finding = places::keep(machine.clone(), node.clone(), catalog.clone());
@@ -177,6 +182,7 @@ async fn serve(config: Config) -> Result<()> {
         () = images::keep(images) => Ok(()),
         () = examining => Ok(()),
         () = bounding => Ok(()),
+        () = measuring => Ok(()),
         () = updating => Ok(()),
         () = checkpoint::keep(checkpoints) => Ok(()),
         () = volumes.keep() => Ok(()),

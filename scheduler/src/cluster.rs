@@ -15,6 +15,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use scheduler_core::codec::{DecodeError, EncodeError, decode_result, encode_command};
 use scheduler_core::liveness::Timing;
+use scheduler_core::load::Metrics;
 use scheduler_core::{Command, Level, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -67,6 +68,8 @@ pub struct Cluster {
     serial: Arc<AtomicU64>,
     /// When and why this scheduler last refused each node's agent.
     refused: Arc<Mutex<BTreeMap<NodeName, (Instant, String)>>>,
+    /// What the nodes use. Empty unless this scheduler leads.
+    metrics: Arc<Mutex<Metrics>>,
 }
 
 /// A write that was applied.
@@ -197,6 +200,7 @@ impl Cluster {
             vault: Vault::default(),
             serial: Arc::new(AtomicU64::new(serial)),
             refused: Arc::default(),
+            metrics: Arc::default(),
         }
     }
 
@@ -214,6 +218,11 @@ impl Cluster {
     /// This scheduler's replica.
     pub fn handle(&self) -> &Handle {
         &self.handle
+    }
+
+    /// Looks at the state, at the usage that this scheduler has heard of, and at the leader's time.
+    pub fn with_metrics<T>(&self, look: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
+        self.handle.view(|state| look(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
     }
 
     /// This scheduler's id.

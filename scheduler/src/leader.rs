@@ -16,9 +16,12 @@ use dray_model::ids::{NodeName, TaskId};
 use dray_proto::v1::LogsRequest;
 use futures::future::join_all;
 use scheduler_core::assignment::Duties;
+use scheduler_core::balance::Balancer;
+use scheduler_core::load::Metrics;
 use scheduler_core::plan::{Config, Step};
 use scheduler_core::{Command, Op, Reply, State, plan};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -30,6 +33,10 @@ const LOOK: Duration = Duration::from_millis(200);
 /// more often.
 const EARLY: Duration = Duration::from_secs(1);
 const EARLY_LOOK: Duration = Duration::from_millis(20);
+
+/// The pause between two balancing rounds. In a large cluster it is longer, so that rounds take only a small share of the time.
+const BALANCE_PAUSE: Duration = Duration::from_secs(2);
+const BALANCE_REST: u32 = 100;
 
 /// Steps of one plan: few enough to be applied within a heartbeat, many enough
 /// to be worth the look at all tasks that a plan is.
@@ -78,6 +85,7 @@ pub async fn run(
         leader.lead(&mut standing, Prepulls::new(pull.clone())).await;
         contacts.end_term();
         transfers.clear();
+        cluster.with_metrics(|_, metrics, _| *metrics = Metrics::default());
         tracing::info!(term, "this scheduler no longer leads");
     }
 }
@@ -96,6 +104,8 @@ impl Leader<'_> {
         let mut applied = self.cluster.handle().subscribe_applied();
         let (elected, mut next_look) = (Instant::now(), Instant::now());
         let mut planning = self.planning.clone();
+        let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
+        let mut next_round = elected + BALANCE_PAUSE;
         while self.leads(standing) {
             applied.borrow_and_update();
             let began = Instant::now();
@@ -112,6 +122,13 @@ impl Leader<'_> {
                     self.plan(state, &planning).into_iter().filter_map(|step| prepulls.admit(state, step)),
                 );
             });
+            // A round plans on the state as it is, so it has its turn when other steps are done, or overdue.
+            if next_round + BALANCE_PAUSE * u32::from(!steps.is_empty()) <= began {
+                let round_began = Instant::now();
+                steps.extend(self.balance(&mut balancer, &mut planning));
+                next_round =
+                    began + BALANCE_PAUSE.max(round_began.elapsed() * BALANCE_REST).min(5 * BALANCE_PAUSE);
+            }
             let took = began.elapsed();
             self.add_last_words(&mut steps).await;
             if self.propose(steps).await {
@@ -136,6 +153,23 @@ impl Leader<'_> {
     fn plan(&self, state: &State, planning: &Config) -> Vec<Step> {
         self.transfers.keep(|id| state.migration(id).is_some_and(dray_model::Migration::has_progress));
         plan(state, self.cluster.handle().now_ms(state), planning).steps
+    }
+
+    /// One balancing round. Placement and drains go by its loads until the next.
+    fn balance(&self, balancer: &mut Balancer, planning: &mut Config) -> Vec<Step> {
+        let began = Instant::now();
+        planning.loads = Arc::new(self.cluster.with_metrics(|state, metrics, now_ms| {
+            metrics.prune(state);
+            metrics.loads(state, now_ms)
+        }));
+        let handle = self.cluster.handle();
+        let ops = handle.view(|state| balancer.round(state, &planning.loads, handle.now_ms(state)));
+        tracing::debug!(
+            took_ms = began.elapsed().as_millis(),
+            tasks = planning.loads.tasks.len(),
+            "balancing round"
+        );
+        ops.into_iter().map(|op| Step { op, reason: "load balancing".into() }).collect()
     }
 
     /// Adds to each failure of an update or a job what the task has printed last: the task is about to be replaced, and its log with it.

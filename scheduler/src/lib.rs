@@ -24,6 +24,7 @@
 //! upgrade     raises the cluster's level when all schedulers and agents know the next one
 //! timing      refuses to start beside schedulers that count leases differently
 //! transfers   how moves under way go, for users to see
+//! usage       lets any scheduler read the usage that the leader has heard of
 //! contacts    which agents are connected, and when each was last heard
 //! agents      channels to the nodes' agents
 //! cluster     reads and changes the replicated state, wherever the leader is
@@ -58,4 +59,5 @@ pub mod telemetry;
 pub mod timing;
 pub mod transfers;
 pub mod upgrade;
+mod usage;
 pub mod vault;

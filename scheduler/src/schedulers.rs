@@ -9,9 +9,9 @@ use crate::transfers::{Transfers, tell};
 use dray_proto::status::not_leader;
 use dray_proto::v1::raft_server::{Raft, RaftServer};
 use dray_proto::v1::{
-    FoundRequest, FoundResponse, ProposeRequest, ProposeResponse, RaftFrame, RaftSendResponse,
+    FoundRequest, FoundResponse, KnownUsage, ProposeRequest, ProposeResponse, RaftFrame, RaftSendResponse,
     ReadIndexRequest, ReadIndexResponse, SchedulerStatus, StandingRequest, TransferProgress,
-    TransfersRequest,
+    TransfersRequest, UsageRequest,
 };
 use scheduler_core::codec::{decode_command, encode_result};
 use scheduler_core::replica::Founding;
@@ -60,6 +60,7 @@ impl Interceptor for RaftService {
 #[tonic::async_trait]
 impl Raft for RaftService {
     type TransfersStream = ReceiverStream<Result<TransferProgress, Status>>;
+    type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<KnownUsage, Status>>>;
 
     async fn send(
         &self,
@@ -95,6 +96,11 @@ impl Raft for RaftService {
         let (to, messages) = mpsc::channel(1);
         tokio::spawn(tell(self.cluster.clone(), self.transfers.clone(), to));
         Ok(Response::new(ReceiverStream::new(messages)))
+    }
+
+    async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<Self::UsageStream>, Status> {
+        let known = crate::usage::known(&self.cluster, request.into_inner());
+        Ok(Response::new(tokio_stream::iter(known.into_iter().map(Ok).collect::<Vec<_>>())))
     }
 
     async fn found(&self, request: Request<FoundRequest>) -> Result<Response<FoundResponse>, Status> {

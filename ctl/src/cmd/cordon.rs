@@ -33,7 +33,7 @@ Examples:
   clusterctl uncordon node-1
 
 `uncordon` also ends a drain. Tasks that were moved away don't come back by themselves:
-`clusterctl rebalance` spreads the tasks over the nodes again.";
+The balancer migrates tasks there when that relieves contention or improves spread.";
 
 /// The arguments of `uncordon`.
 #[derive(Debug, clap::Args)]

@@ -1,6 +1,7 @@
 //! `describe`: shows everything about an object, and the objects that are part of it.
 
 use super::connections;
+use super::top::usage::{measured, task_table};
 use crate::client::Client;
 use crate::object::{self, Kind, Object, Target};
 use crate::output::text::now_ms;
@@ -40,6 +41,7 @@ pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut
             out.line("")?;
         }
         out.bytes(describe::object(&object, &parts, now_ms())?.as_bytes())?;
+        out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
         if kind == Kind::Node
             && let Ok(passing) = connections::through(client, name).await
         {
@@ -51,6 +53,25 @@ pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut
         }
     }
     Ok(())
+}
+
+/// What the tasks of an object use, and which requests would fit them. A description is useful without it.
+async fn usage(client: &Client, object: &Object) -> Option<String> {
+    /// Only the busiest tasks are shown.
+    const ROWS_MAX: usize = 20;
+    let (kind, name) = (object.kind(), object.name());
+    let workload = match object {
+        Object::Task(task) => &task.workload,
+        Object::Workload(_) => &name,
+        Object::Node(_) => "",
+        _ => return None,
+    };
+    let mut tasks = measured(client, workload).await.ok()?;
+    tasks.retain(|task| {
+        kind == Kind::Workload || name == *(if kind == Kind::Node { &task.node } else { &task.task })
+    });
+    tasks.truncate(ROWS_MAX);
+    (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks)))
 }
 
 /// Fetches the objects that are part of one.

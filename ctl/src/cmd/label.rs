@@ -15,7 +15,7 @@ Examples:
   clusterctl label node node-1 disk-             remove a label
 
 A label that you set or remove stays so, whatever the node's node-agent.toml says.
-Tasks that run stay where they are; `clusterctl rebalance` moves those whose node no longer fits.";
+The balancer migrates the tasks whose node no longer fits their rules.";
 
 /// The arguments of `label`.
 #[derive(Debug, clap::Args)]

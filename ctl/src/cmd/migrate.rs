@@ -160,6 +160,7 @@ impl TermsArgs {
             Verification::Contents => wire::Verification::Contents,
         });
         MigrationPolicy {
+            automatic: None,
             mode: mode.into(),
             timeout_ms: millis(self.copy_timeout),
             downtime_budget_ms: millis(self.downtime_budget),

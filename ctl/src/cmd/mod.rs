@@ -3,6 +3,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod attach;
+pub(crate) mod balancer;
 pub(crate) mod certificate;
 pub(crate) mod changes;
 pub(crate) mod checkpoint;
@@ -43,11 +44,13 @@ pub(crate) mod run;
 pub(crate) mod scale;
 pub(crate) mod secret;
 pub(crate) mod stats;
+pub(crate) mod taint;
 pub(crate) mod top;
 pub(crate) mod version;
 pub(crate) mod volume;
 pub(crate) mod wait;
 mod waiting;
+pub(crate) mod why;
 
 use crate::args::{Cli, Command};
 use crate::client::Client;
@@ -99,6 +102,9 @@ pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
         Command::Uncordon(args) => cordon::uncordon(&args, &Client::new(connection)?, out).await,
         Command::Drain(args) => drain::run(&args, &Client::new(connection)?, out).await,
         Command::Rebalance(args) => rebalance::run(&args, &Client::new(connection)?, out).await,
+        Command::Balancer(args) => balancer::run(&args, &Client::new(connection)?, out).await,
+        Command::Why(args) => why::run(&args, &Client::new(connection)?, out).await,
+        Command::Taint(args) => taint::run(&args, &Client::new(connection)?, out).await,
         Command::Image(args) => image::run(&args, &Client::new(connection)?, out).await,
         Command::Registry(args) => registry::run(&args, &Client::new(connection)?, out).await,
         Command::Volume(args) => volume::run(&args, &Client::new(connection)?, out).await,

@@ -1,29 +1,28 @@
-//! `rebalance`: spreads the running tasks evenly over the nodes. First it prints which tasks move, and why others can't.
+//! `rebalance`: starts the migrations that the balancer recommends. First it prints them, and why other tasks stay.
 
 use super::migrate::follow;
 use super::{INTERRUPTED, request_id};
 use crate::client::Client;
+use crate::output::text::count;
 use crate::output::view::RebalanceView;
 use crate::output::{Format, Out, table};
-use dray_proto::v1::migrations_client::MigrationsClient;
-use dray_proto::v1::{RebalanceRequest, RebalanceResponse};
+use dray_proto::v1::balancer_client::BalancerClient;
+use dray_proto::v1::{LoadShares, RebalanceRequest, RebalanceResponse};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl rebalance --dry-run     show what would move, and how full the nodes would be
+  clusterctl rebalance --dry-run     show what would migrate, and the load before and after
   clusterctl rebalance               move the tasks, and return when they have moved
   clusterctl rebalance --moves 1     make only the most useful move
   clusterctl rebalance --no-wait     begin, and return at once
 
-A task moves away from a node
-- that no longer has a label which the task asks for,
-- that has more tasks of the same workload than another node,
-- or that is fuller than another node by 5 % or more.
-If two nodes differ by 20 % or more, large tasks move even if their workload is then spread less evenly.
-
-A task stays for ten minutes if its last move has failed. It also stays if it would stand
-still while all of its memory is copied: move such a task with `clusterctl migrate`.
+The plan is the balancer's own, whatever its mode and quiet hours. A task migrates
+- to make capacity for a pending task,
+- because its node no longer meets its placement rules,
+- to relieve a node whose CPU or memory is used beyond 80 %,
+- or to spread its workload better.
+Nodes that are only unevenly loaded are left so. `clusterctl why` explains a single task or node.
 
 The exit code is 1 if a migration was aborted; the task then runs on its old node.
 Ctrl-C only ends the waiting; the migrations continue.";
@@ -50,7 +49,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let request =
         RebalanceRequest { moves_max: args.moves, request_id: request_id(), validate_only: args.dry_run };
-    let rebalance = async |channel| MigrationsClient::new(channel).rebalance(request.clone()).await;
+    let rebalance = async |channel| BalancerClient::new(channel).rebalance(request.clone()).await;
     let mut plan = client.call(rebalance).await?;
     if args.output.is_for_people() {
         show(out, args, &plan)?;
@@ -80,46 +79,42 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
     let moves = plan.migrations.iter().map(|m| {
         let name = if args.dry_run { String::new() } else { format!(" ({})", m.name) };
-        let why = plan.reasons.get(&m.task).cloned().unwrap_or_default();
-        [m.task.clone(), format!("moves from {} to {}{name}", m.source, m.target), why]
+        let planned = plan.plans.get(&m.task).cloned().unwrap_or_default();
+        let freeze = format!("frozen for about {} ms", planned.expected_freeze_ms);
+        [m.task.clone(), format!("{} to {}{name}, {freeze}", m.source, m.target), planned.reason]
     });
     if let Some(table) = table::plan(moves, &plan.blocked) {
         out.bytes(table.as_bytes())?;
         out.line("")?;
     }
-    let loads = plan
-        .loads
-        .iter()
-        .map(|load| vec![load.node.clone(), percent(load.before_permille), percent(load.after_permille)]);
-    out.bytes(table::plain(&["NODE", "FULL", "THEN"], loads.collect()).as_bytes())?;
-    if plan.migrations.is_empty() {
-        let why = if plan.blocked.is_empty() {
-            "nothing is worth a move"
-        } else {
-            "what is worth a move can't move"
+    let loads = plan.loads.iter().map(|load| {
+        let cells = |of: fn(LoadShares) -> u64| {
+            [load.before, load.after].map(|shares| shares.map(of).map_or("-".into(), percent))
         };
-        out.line(format_args!("\n{why}"))?;
-        if let Some(text) = still_uneven(plan) {
-            out.note(text);
+        [
+            &[load.node.clone()][..],
+            &cells(|shares| shares.cpu_permille),
+            &cells(|shares| shares.memory_permille),
+        ]
+        .concat()
+    });
+    out.bytes(
+        table::plain(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads.collect()).as_bytes(),
+    )?;
+    match (plan.migrations.len(), plan.blocked.len()) {
+        (0, 0) => out.line("\nno migrations planned: no task would gain more than its migration costs")?,
+        (0, blocked) => out.line(format_args!(
+            "\nno migrations planned: {} would benefit but can't move (listed above)",
+            count(blocked, "task")
+        ))?,
+        (planned, _) if planned == args.moves as usize => {
+            out.note(format_args!(
+                "more tasks may be worth moving, but --moves {planned} allows no more at once"
+            ));
         }
-    } else if plan.migrations.len() == args.moves as usize {
-        out.note(format_args!(
-            "more tasks may be worth moving, but --moves {} allows no more at once",
-            args.moves
-        ));
+        _ => {}
     }
     Ok(())
-}
-
-/// Explains why the emptiest node stays so, if another one is much fuller.
-fn still_uneven(plan: &RebalanceResponse) -> Option<String> {
-    const MUCH_PERMILLE: u64 = 200;
-    let emptiest = plan.loads.iter().min_by_key(|load| load.after_permille)?;
-    let is_uneven =
-        plan.loads.iter().any(|load| load.after_permille - emptiest.after_permille >= MUCH_PERMILLE);
-    let why = "it takes no tasks, or each task is too large or would gather too much of its workload there";
-    (is_uneven && plan.blocked.is_empty())
-        .then(|| format!("{} stays at {}: {why}", emptiest.node, percent(emptiest.after_permille)))
 }
 
 /// Writes thousandths as a percentage.

@@ -1,14 +1,10 @@
 //! `stats`: shows what containers use. Nodes only tell counters; the rates come from two answers.
 
-mod nodes;
-
 use super::container::{Listing, containers};
 use crate::client::Client;
-use crate::object::{self, Kind, Object};
 use crate::output::text::bytes;
 use crate::output::{Out, table};
 use dray_proto::v1::{ContainerStats, StatsRequest};
-use nodes::NodeView;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -37,11 +33,11 @@ Examples:
   clusterctl stats                           all tasks, every second, until Ctrl-C
   clusterctl stats web redis-0 --no-stream   once
   clusterctl stats -o json                   one line every second
-  clusterctl stats --nodes                   each node's tasks together, beside what they reserve
 
 CPU: 100% is one processor. MEMORY leaves out cached files that the kernel can drop at once. NET and
 DISK count since the container was started or moved. PRESSURE is the share of the time in which a
-process waited for a processor, for memory, and for a disk. A dash means that the node can't tell.";
+process waited for a processor, for memory, and for a disk. A dash means that the node can't tell.
+`clusterctl top nodes` shows whole nodes.";
 
 /// The arguments of `stats`.
 #[derive(Debug, clap::Args)]
@@ -50,9 +46,6 @@ pub(crate) struct Args {
     /// Tasks and workloads; all running tasks if there are none
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Show for each node what its tasks use and what they have reserved
-    #[arg(long, conflicts_with = "names")]
-    nodes: bool,
     /// Print once, and exit
     #[arg(long)]
     no_stream: bool,
@@ -91,15 +84,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         tokio::time::sleep(STATS_INTERVAL).await;
         let now = client.call(look).await?;
         let views = views(&before.containers, &now.containers);
-        if args.nodes {
-            let all = object::list(client, Kind::Node, "").await?;
-            let all =
-                all.iter().filter_map(|node| if let Object::Node(node) = node { Some(node) } else { None });
-            let sums: Vec<_> = all.map(|node| NodeView::of(node, &views)).collect();
-            show(args, &sums, &table::plain(&nodes::COLUMNS, sums.iter().map(NodeView::row).collect()), out)?;
-        } else {
-            show(args, &views, &table::plain(&COLUMNS, views.iter().map(View::row).collect()), out)?;
-        }
+        show(args, &views, &table::plain(&COLUMNS, views.iter().map(View::row).collect()), out)?;
         now.warnings.iter().for_each(|warning| out.warning(format_args!("tasks are missing: {warning}")));
         if args.no_stream {
             return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });

@@ -1,7 +1,10 @@
-//! `top`: lists the processes of a container.
+//! `top`: lists the processes of a container, or what nodes and tasks use.
+
+pub(super) mod usage;
 
 use super::container::{Listing, Named, containers};
 use crate::client::Client;
+use crate::error::Usage;
 use crate::output::text::{bytes, span};
 use crate::output::{Out, table};
 use dray_proto::v1::ContainerProcess;
@@ -10,8 +13,14 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl top redis-0
+  clusterctl top nodes            what each node uses, beside what is reserved on it
+  clusterctl top tasks            the same for each task, the busiest first
+  clusterctl top tasks web        only those of one workload
+  clusterctl top redis-0          the processes of a task
   clusterctl top web-0 -c nginx -o json
+
+Usage is that of the last ten seconds; memory is the working set. CPU PRESSURE is the share of the
+time in which a task waited for a CPU. RECOMMENDED are requests that fit its last three hours.
 
 The ids of processes and users are those that the container sees. TIME is the processor time since the
 task came to its node. The image needs no ps. `clusterctl stats` shows what whole containers use.";
@@ -24,6 +33,8 @@ const COLUMNS: [&str; 8] = ["PID", "PPID", "UID", "STATE", "THREADS", "TIME", "M
 pub(crate) struct Args {
     #[command(flatten)]
     named: Named,
+    /// After `nodes`: one node. After `tasks`: one workload
+    name: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Listing,
@@ -31,7 +42,19 @@ pub(crate) struct Args {
 
 /// Runs `top`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let wanted = args.named.reference()?;
+    let (wanted, name) = (args.named.reference()?, args.name.as_deref());
+    match (wanted.task.as_str(), name) {
+        ("nodes" | "node" | "no", _) => {
+            return usage::nodes(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
+        }
+        ("tasks" | "task" | "pods" | "pod", _) => {
+            return usage::tasks(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
+        }
+        (_, Some(_)) => {
+            return Err(Usage("write `top nodes`, `top tasks`, or `top` and one task".into()).into());
+        }
+        (_, None) => {}
+    }
     let all = client.call(async |channel| containers(channel).top(wanted.clone()).await).await?.processes;
     match args.output {
         Listing::Table => out.bytes(table::plain(&COLUMNS, all.into_iter().map(row).collect()).as_bytes())?,

@@ -9,6 +9,7 @@ use dray_model::duration;
 use dray_model::health::{Health, Probe};
 use dray_model::ids::WorkloadName;
 use dray_model::job::{self as job_policy, CronPolicy, JobPolicy};
+use dray_model::placement::{Affinity, Autoscaling, Counted, TopologySpread};
 use dray_model::resources::{self, CpuMillis, MemoryBytes};
 use dray_model::spec::{self, Labels};
 use dray_model::update;
@@ -93,6 +94,10 @@ struct WorkloadSpec {
     unready_fallback: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     hosts: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    priority: i32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    autoscaling: Option<Autoscaling>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -136,6 +141,14 @@ struct Template {
     stop_grace: Duration,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     node_selector: Labels,
+    #[serde(default, skip_serializing_if = "is_default")]
+    affinity: Affinity,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    topology_spread: Vec<TopologySpread>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    tolerations: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Counted::is_empty")]
+    counted_resources: Counted,
     #[serde(default, skip_serializing_if = "is_default")]
     share_processes: bool,
 }
@@ -342,6 +355,7 @@ struct MigrationPolicy {
     bandwidth: Option<MemoryBytes>,
     #[serde(with = "Verification", skip_serializing_if = "dray_model::is_default")]
     verify: spec::Verification,
+    automatic: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -617,6 +631,13 @@ mod tests {
                 stop_grace: Duration::from_secs(5),
                 node_selector: Labels::from([("zone".into(), "a".into())]),
                 share_processes: true,
+                affinity: serde_saphyr::from_str(
+                    "{nodes: [{prefer: 'a in (b,c)'}], with: [a], awayFrom: [b]}",
+                )
+                .unwrap(),
+                topology_spread: vec![TopologySpread { key: "zone".into(), strict: true }],
+                tolerations: ["gpu".into()].into(),
+                counted_resources: [("gpu".into(), 1)].into(),
             },
             migration: spec::MigrationPolicy {
                 mode: spec::MigrationMode::PreCopy,
@@ -625,6 +646,7 @@ mod tests {
                 on_timeout: spec::OnTimeout::PostCopy,
                 bandwidth: Some(MemoryBytes(50 << 20)),
                 verify: spec::Verification::Contents,
+                automatic: false,
             },
             on_node_loss: Some(spec::NodeLossPolicy::Restore),
             checkpoint: Some(spec::CheckpointPolicy { every: Duration::from_secs(600), keep: 5 }),
@@ -635,6 +657,11 @@ mod tests {
             egress: spec::Egress::None,
             session_affinity: spec::SessionAffinity::ClientIp,
             unready_fallback: true,
+            priority: -5,
+            autoscaling: serde_saphyr::from_str(
+                "{minReplicas: 2, maxReplicas: 3, targetCpu: 1, scaleDownDelay: 0s}",
+            )
+            .unwrap(),
             hosts: [("db".into(), "shop-db".into())].into(),
             update: update::UpdatePolicy {
                 order: update::Order::StartFirst,

@@ -61,7 +61,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "    containers:",
         "    volumes: []\n    containers:",
-        "9:5: spec.template.volumes: unknown field; known here: containers, restart, stopSignal, stopGrace, nodeSelector, shareProcesses",
+        "9:5: spec.template.volumes: unknown field; known here: containers, restart, stopSignal, stopGrace, nodeSelector, affinity, topologySpread, tolerations, countedResources, shareProcesses",
     ),
     (
         "{cpu: 500m, memory: 64Mi}",
@@ -358,8 +358,8 @@ fn the_page_about_manifests_has_every_field() {
         let described: BTreeSet<&String> = all.flat_map(serde_json::Map::keys).collect();
         let mut other = page.clone();
         let fields = other.pointer_mut(&place).and_then(serde_json::Value::as_object_mut).unwrap();
-        fields.insert("?".into(), "?".into());
-        // Labels may have any name.
+        fields.insert("?".into(), fields.values().next().cloned().unwrap_or_else(|| "?".into()));
+        // Labels and counted resources may have any name.
         let Err(refused) = serde_json::from_value::<Manifest>(other) else { continue };
         let refused = refused.to_string();
         let (_, known) = refused.split_once("unknown field `?`, expected ").unwrap();

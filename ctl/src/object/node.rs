@@ -14,7 +14,16 @@ impl ApiObject for wire::Node {
     fn facts() -> Facts {
         Facts {
             names: ["node", "nodes", "no"],
-            columns: &["NAME", "STATUS", "TASKS", "CPU RESERVED", "MEMORY RESERVED", "AGE"],
+            columns: &[
+                "NAME",
+                "STATUS",
+                "TASKS",
+                "CPU USED",
+                "CPU RESERVED",
+                "MEMORY USED",
+                "MEMORY RESERVED",
+                "AGE",
+            ],
             wide_columns: &["ADDRESS", "KERNEL", "CRIU", "CGROUP", "AGENT", "LABELS"],
             parts: &[Kind::Task, Kind::Volume, Kind::Event],
             latest: usize::MAX,
@@ -48,7 +57,11 @@ impl ApiObject for wire::Node {
             silent: self.silent,
             disk_pressure: self.disk_pressure,
             capacity: self.capacity.as_ref().into(),
-            used: self.used.as_ref().into(),
+            reserved: self.used.as_ref().into(),
+            used: self
+                .measured
+                .map(|used| UsedView { cpu_millis: used.cpu_millis(), memory_bytes: used.memory_bytes() }),
+            taints: &self.taints,
             tasks: self.tasks,
             peer_address: &self.peer_address,
             underlay_ip: &self.underlay_ip,
@@ -66,11 +79,18 @@ impl ApiObject for wire::Node {
     fn cells(&self, now_ms: u64) -> Cells {
         let (capacity, used) = (self.capacity.unwrap_or_default(), self.used.unwrap_or_default());
         let about = self.capabilities.clone().unwrap_or_default();
+        let measured = |of: fn(&wire::Quantities) -> u64| {
+            self.measured.map_or("-".into(), |part| {
+                format!("{}%", of(&part).saturating_mul(100) / of(&capacity).max(1))
+            })
+        };
         let narrow = vec![
             self.name.clone(),
             status(self),
             self.tasks.to_string(),
+            measured(wire::Quantities::cpu_millis),
             share(used.cpu_millis(), capacity.cpu_millis(), processors),
+            measured(wire::Quantities::memory_bytes),
             share(used.memory_bytes(), capacity.memory_bytes(), bytes),
             age(self.registered_ms, now_ms),
         ];
@@ -91,6 +111,7 @@ impl ApiObject for wire::Node {
         let mut text = fields(&[
             ("Name", self.name.clone()),
             ("Labels", pairs(&self.labels)),
+            ("Taints", self.taints.join(", ")),
             ("Status", status(self)),
             ("Since", when(self.since_ms, now_ms)),
             ("Registered", when(self.registered_ms, now_ms)),
@@ -102,16 +123,29 @@ impl ApiObject for wire::Node {
             ("Cgroups", about.cgroup),
             ("Agent", about.agent_version),
         ]);
-        let row = |name: &str, used: u64, capacity: u64, text: fn(u64) -> String| {
-            vec![name.to_owned(), text(used), text(capacity), text(capacity.saturating_sub(used))]
-        };
-        let rows = vec![
-            row("cpu", used.cpu_millis(), capacity.cpu_millis(), cpu),
-            row("memory", used.memory_bytes(), capacity.memory_bytes(), bytes),
-            row("pids", used.pids(), capacity.pids(), |n| n.to_string()),
-            row("disk", used.disk_bytes(), capacity.disk_bytes(), bytes),
+        let row =
+            |name: &str, measured: Option<u64>, reserved: u64, capacity: u64, text: fn(u64) -> String| {
+                let free = capacity.saturating_sub(reserved);
+                vec![
+                    name.to_owned(),
+                    measured.map_or("-".into(), text),
+                    text(reserved),
+                    text(capacity),
+                    text(free),
+                ]
+            };
+        let (measured, number) = (self.measured.unwrap_or_default(), |n: u64| n.to_string());
+        let mut rows = vec![
+            row("cpu", measured.cpu_millis, used.cpu_millis(), capacity.cpu_millis(), cpu),
+            row("memory", measured.memory_bytes, used.memory_bytes(), capacity.memory_bytes(), bytes),
+            row("pids", None, used.pids(), capacity.pids(), number),
+            row("disk", None, used.disk_bytes(), capacity.disk_bytes(), bytes),
         ];
-        text.push_str(&section("Resources", &plain(&["", "RESERVED", "CAPACITY", "FREE"], rows)));
+        let reserved = |name: &str| self.counted_reserved.get(name).copied().unwrap_or(0);
+        rows.extend(
+            about.counted.iter().map(|(name, offered)| row(name, None, reserved(name), *offered, number)),
+        );
+        text.push_str(&section("Resources", &plain(&["", "USED", "RESERVED", "CAPACITY", "FREE"], rows)));
         Ok(text)
     }
 }
@@ -125,6 +159,9 @@ fn status(node: &wire::Node) -> String {
         status.push_str(",Draining");
     } else if node.cordoned {
         status.push_str(",Cordoned");
+    }
+    if !node.taints.is_empty() {
+        status.push_str(",Tainted");
     }
     if node.disk_pressure {
         status.push_str(",DiskPressure");
@@ -153,7 +190,11 @@ struct NodeView<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disk_pressure: bool,
     capacity: AmountsView,
-    used: AmountsView,
+    reserved: AmountsView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    used: Option<UsedView>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    taints: &'a [String],
     tasks: u32,
     peer_address: &'a str,
     underlay_ip: &'a str,
@@ -171,6 +212,14 @@ struct AmountsView {
     pids: u64,
     /// For volumes.
     disk_bytes: u64,
+}
+
+/// What was measured.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct UsedView {
+    cpu_millis: u64,
+    memory_bytes: u64,
 }
 
 #[derive(Default, Serialize)]

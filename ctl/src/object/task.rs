@@ -145,6 +145,7 @@ impl ApiObject for wire::Task {
 
 fn exit_text(exit: &wire::Exit, now_ms: u64) -> String {
     let cause = match (exit.oom_killed, exit.signal) {
+        (true, _) if exit.node_oom => " (its node ran out of memory)".to_owned(),
         (true, _) => " (out of memory)".to_owned(),
         (false, 0) => String::new(),
         (false, signal) => format!(" (signal {signal})"),
@@ -328,6 +329,8 @@ struct ExitView {
     #[serde(skip_serializing_if = "is_zero")]
     signal: i32,
     oom_killed: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    node_oom: bool,
     at: String,
 }
 
@@ -337,6 +340,7 @@ impl ExitView {
             code: exit.code,
             signal: exit.signal,
             oom_killed: exit.oom_killed,
+            node_oom: exit.node_oom,
             at: rfc3339(exit.at_ms),
         }
     }

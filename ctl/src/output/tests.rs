@@ -93,7 +93,7 @@ fn troubled() -> Vec<Object> {
         message: "0 of 3 nodes fit: 2 lack memory, 1 is cordoned".into(),
         ..task()
     };
-    let exit = wire::Exit { code: 137, signal: 9, oom_killed: true, at_ms: NOW_MS - 5_000 };
+    let exit = wire::Exit { code: 137, signal: 9, oom_killed: true, node_oom: false, at_ms: NOW_MS - 5_000 };
     let killed = wire::Task {
         id: "redis-2".into(),
         migration: String::new(),

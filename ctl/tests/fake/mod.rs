@@ -5,6 +5,7 @@
 mod registries;
 
 use dray_proto::v1 as wire;
+use dray_proto::v1::balancer_server::{Balancer, BalancerServer};
 use dray_proto::v1::cluster_server::{Cluster, ClusterServer};
 use dray_proto::v1::migrations_server::{Migrations, MigrationsServer};
 use dray_proto::v1::nodes_server::{Nodes, NodesServer};
@@ -96,6 +97,7 @@ impl Schedulers {
                 .add_service(WorkloadsServer::new(fake.clone()))
                 .add_service(TasksServer::new(fake.clone()))
                 .add_service(MigrationsServer::new(fake.clone()))
+                .add_service(BalancerServer::new(fake.clone()))
                 .add_service(NodesServer::new(fake.clone()))
                 .add_service(RegistriesServer::new(fake.clone()))
                 .add_service(ClusterServer::new(fake));
@@ -344,13 +346,6 @@ impl Migrations for Fake {
         (self.0.preflight)(request.into_inner()).map(Response::new)
     }
 
-    async fn rebalance(
-        &self,
-        request: Request<wire::RebalanceRequest>,
-    ) -> Result<Response<wire::RebalanceResponse>, Status> {
-        (self.0.rebalance)(request.into_inner()).map(Response::new)
-    }
-
     async fn get(&self, _: Request<wire::GetRequest>) -> Result<Response<wire::Migration>, Status> {
         unimplemented()
     }
@@ -403,6 +398,10 @@ impl Nodes for Fake {
     }
 
     async fn label(&self, _: Request<wire::LabelNodeRequest>) -> Result<Response<wire::Node>, Status> {
+        unimplemented()
+    }
+
+    async fn taint(&self, _: Request<wire::TaintNodeRequest>) -> Result<Response<wire::Node>, Status> {
         unimplemented()
     }
 
@@ -463,5 +462,43 @@ impl Cluster for Fake {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         streamed((self.0.watch)(request.into_inner()))
+    }
+}
+
+#[tonic::async_trait]
+impl Balancer for Fake {
+    async fn rebalance(
+        &self,
+        request: Request<wire::RebalanceRequest>,
+    ) -> Result<Response<wire::RebalanceResponse>, Status> {
+        (self.0.rebalance)(request.into_inner()).map(Response::new)
+    }
+
+    async fn get_settings(
+        &self,
+        _: Request<wire::GetBalancerSettingsRequest>,
+    ) -> Result<Response<wire::BalancerSettings>, Status> {
+        unimplemented()
+    }
+
+    async fn configure(
+        &self,
+        _: Request<wire::ConfigureBalancerRequest>,
+    ) -> Result<Response<wire::BalancerSettings>, Status> {
+        unimplemented()
+    }
+
+    async fn list_task_usage(
+        &self,
+        _: Request<wire::ListTaskUsageRequest>,
+    ) -> Result<Response<wire::ListTaskUsageResponse>, Status> {
+        unimplemented()
+    }
+
+    async fn explain(
+        &self,
+        _: Request<wire::ExplainRequest>,
+    ) -> Result<Response<wire::ExplainResponse>, Status> {
+        unimplemented()
     }
 }

@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn modes() {
-        let exit = |code| Exit { code, signal: 0, oom_killed: false, at_ms: 0 };
+        let exit = |code| Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
         let policy = |mode| RestartPolicy { mode, ..RestartPolicy::default() };
         let table = [
             (RestartMode::Always, true, true),

@@ -543,6 +543,9 @@ fn init_failed(instance: &mut Instance, cause: &Cause, now_ms: u64) {
 
 pub(crate) fn describe(exit: &Exit) -> String {
     match (exit.oom_killed, exit.signal) {
+        (true, _) if exit.node_oom => {
+            "killed by the kernel: its node ran out of memory; a memory request protects a task".into()
+        }
         (true, _) => "killed by the kernel: it reached its memory limit".into(),
         (false, 0) => format!("exited with code {}", exit.code),
         (false, signal) => format!("ended by signal {signal}"),

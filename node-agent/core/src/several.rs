@@ -138,7 +138,7 @@ mod tests {
     }
 
     fn exited(container: &str, code: i32) -> SidecarExit {
-        let exit = Exit { code, signal: 0, oom_killed: false, at_ms: 0 };
+        let exit = Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
         let cause = Cause { container: container.into(), exit, reason: None };
         SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits: 0 }
     }

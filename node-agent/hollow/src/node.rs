@@ -47,10 +47,15 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
     let Some(Hear::Welcome(welcome)) = first else { bail!("the scheduler doesn't begin with a welcome") };
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
+    let mut samples =
+        tokio::time::interval_at(tokio::time::Instant::now() + period * (number % 100) / 100, period);
+    samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut assignment, mut reported, mut sequence) = (Assignment::default(), Reported::default(), 0);
     loop {
-        // Both arms only wait: cancelling either loses nothing.
+        // All arms only wait: cancelling any of them loses nothing.
         tokio::select! {
+            _ = samples.tick() => say.send(message(Say::Usage(usage(&assignment)))).await?,
             _ = beats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
@@ -60,7 +65,7 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
                 match heard?.and_then(|heard| heard.message) {
                     Some(Hear::Full(full)) => assignment = full.try_into()?,
                     Some(Hear::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
-                    Some(Hear::HeartbeatAck(_) | Hear::Welcome(_)) => continue,
+                    Some(Hear::HeartbeatAck(_) | Hear::Welcome(_) | Hear::Histories(_)) => continue,
                     None => return Ok(()),
                 }
                 if let Some(report) = reported.next(&assignment) {
@@ -69,6 +74,24 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
             }
         }
     }
+}
+
+/// Each task uses up to one CPU and 1 GiB, going by its slot.
+fn usage(assignment: &Assignment) -> wire::UsageReport {
+    let used = |task: &dray_model::TaskId| {
+        let permille = u64::from(task.slot) * 37 % 1000;
+        let (working_set_bytes, unreclaimable_bytes) = (permille << 20, permille << 20);
+        (
+            task.to_string(),
+            wire::TaskUsage {
+                cpu_millis: permille,
+                working_set_bytes,
+                unreclaimable_bytes,
+                ..Default::default()
+            },
+        )
+    };
+    wire::UsageReport { tasks: assignment.tasks.keys().map(used).collect(), ..Default::default() }
 }
 
 fn message(message: Say) -> wire::AgentMessage {

@@ -8,6 +8,7 @@ mod generation;
 mod io_limits;
 mod logs;
 mod members;
+mod priority;
 mod registry;
 mod shim;
 mod trees;
@@ -21,6 +22,7 @@ pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
 pub(crate) use members::{
     ContainerName, Member, active, cause, forget_members, instance_of, members, note_cause, note_members,
 };
+pub(crate) use priority::{FreezePriority, cpu_shares, reset_priorities};
 pub(crate) use registry::Registry;
 pub(crate) use shim::{find, live, runtime_id};
 pub(crate) use trees::{disk_bytes, trees, upper_dir};

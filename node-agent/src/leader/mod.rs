@@ -15,6 +15,7 @@ use agent_core::Reports;
 use dray_model::VolumeDir;
 use dray_model::assignment::{ImageReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};
+use dray_model::usage::UsageHistories;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -36,6 +37,8 @@ pub(crate) struct News {
     pub(crate) copied_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
     /// Whether the disk is nearly full, once that is known.
     pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
+    /// What the tasks have used. A session adds the histories of tasks that have migrated here.
+    pub(crate) usage: watch::Sender<UsageHistories>,
 }
 
 /// The parts of the agent that a session works with.

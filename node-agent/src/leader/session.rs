@@ -5,9 +5,11 @@
 //! stream breaks. Each new session reports everything again.
 
 use super::{Agent, News};
+use crate::clock::unix_ms;
 use crate::handle::Message;
 use crate::instance::stored_volumes;
 use crate::machine::Place;
+use crate::usage;
 use agent_core::Reports;
 use agent_core::report::files;
 use anyhow::{Context as _, Result, bail};
@@ -15,6 +17,7 @@ use container_runtime::boot_ms;
 use dray_model::assignment::{Assignment, AssignmentDiff, CopyReport, ImageReport, ReplicationOutcome};
 use dray_model::ids::CheckpointName;
 use dray_model::{LogPosition, VolumeDir};
+use dray_proto::convert::{histories_from_wire, report_with_histories};
 use dray_proto::search::{Attached, Search, SearchError};
 use dray_proto::v1::agent_message::Message as ToScheduler;
 use dray_proto::v1::scheduler_message::Message as FromScheduler;
@@ -149,6 +152,9 @@ impl Session {
         self.news.discarded_volumes.mark_changed();
         self.news.copied_volumes.mark_changed();
         self.news.disk_pressure.mark_changed();
+        let mut usage = self.news.usage.subscribe();
+        let mut has_sent_histories = false;
+        usage.mark_changed();
         loop {
             tokio::select! {
                 // Nothing is lost when another arm is faster: the next message and each change are still there when
@@ -183,6 +189,7 @@ impl Session {
                     changed?;
                     self.report_copies().await?;
                 }
+                _ = usage.changed() => has_sent_histories |= self.report_usage(has_sent_histories).await?,
                 changed = self.news.disk_pressure.changed() => {
                     changed?;
                     let disk_pressure = *self.news.disk_pressure.borrow_and_update();
@@ -204,6 +211,9 @@ impl Session {
                 let meets_peers = !diff.peers.is_empty();
                 self.assignment.apply(diff)?;
                 self.assigned(meets_peers).await?;
+            }
+            FromScheduler::Histories(histories) => {
+                usage::adopt(&self.news.usage, histories_from_wire(&histories, unix_ms()))
             }
             // A lease thaws what it froze. That has to wait until the full assignment is known.
             FromScheduler::HeartbeatAck(_) if self.assignment.generation == 0 => {}
@@ -312,6 +322,16 @@ impl Session {
         }
         self.sent_copies = now;
         Ok(())
+    }
+
+    /// Returns whether there was something to report. A session's first report has the histories: the leader may be new.
+    async fn report_usage(&self, has_sent_histories: bool) -> Result<bool> {
+        let report = match &*self.news.usage.borrow() {
+            histories if histories.other.is_none() => return Ok(false),
+            histories if has_sent_histories => (&histories.last()).into(),
+            histories => report_with_histories(histories),
+        };
+        self.send(ToScheduler::Usage(report)).await.map(|()| true)
     }
 
     async fn report_warnings(&self) -> Result<()> {

@@ -61,7 +61,7 @@ fn adjust_now(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
             return Ok(None);
         }
         cgroup
-            .replace_limits(&limits(resources.requests, resources.limits))
+            .replace_limits(&limits(resources, machine.cpu_limit_millis()))
             .map_err(|error| member.blame(error.into()))?;
     }
     Ok(Some(waits.unwrap_or_default()))

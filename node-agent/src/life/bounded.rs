@@ -4,6 +4,7 @@
 //! agent watches the free space, measures the containers when it shrinks, and kills one that has written too much.
 
 use super::Life;
+use super::bundle::cpu_quota;
 use super::companions::KILL_TIMEOUT;
 use super::watch::lost;
 use crate::instance::{Member, live, note_cause, runtime_id, upper_dir, written_bytes};
@@ -82,10 +83,26 @@ async fn enforce(life: &Life, rules: Rules, before: &Look<Run>) -> Result<Look<R
 
 /// This is repeated, because systemd resets the limits of a unit's cgroup when it reloads its units.
 fn limit_together(machine: &Machine) {
-    if let Err(error) =
-        machine.cgroups.cgroup().limit_together(machine.bounds.memory_bytes, machine.bounds.pids)
+    let (cgroup, capacity, bounds) = (machine.cgroups.cgroup(), machine.about.capacity, &machine.bounds);
+    let limit = |memory_bytes| cgroup.limit_together(memory_bytes, capacity.pids.min(bounds.pids));
+    if let Err(error) = limit(capacity.memory_bytes.min(bounds.memory_bytes)) {
+        // While the tasks use more than `[capacity]`, the machine's own reserve is kept at least.
+        let is_reserve_kept = limit(bounds.memory_bytes).is_ok();
+        tracing::warn!(
+            is_reserve_kept,
+            "failed to limit memory and processes of all containers together: {:#}",
+            anyhow!(error)
+        );
+    }
+    let quota = cpu_quota(machine.cpu_limit_millis());
+    // Setting the same quota again would lift it for a moment.
+    if cgroup.cpu_quota().ok() != Some(quota)
+        && let Err(error) = cgroup.set_cpu_quota(quota)
     {
-        tracing::warn!("limit memory and processes of all containers together: {:#}", anyhow!(error));
+        tracing::warn!(
+            "failed to enforce capacity.cpu; restart the tasks whose CPU limit is higher: {:#}",
+            anyhow!(error)
+        );
     }
 }
 

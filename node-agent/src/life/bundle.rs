@@ -4,19 +4,21 @@
 
 use super::Life;
 use super::sandbox::{behind_links, confine, id_map};
-use crate::instance::{Contents, Member, fill_volumes, first_generation, open_volumes, runtime_id};
+use crate::instance::{
+    Contents, Member, cpu_shares, fill_volumes, first_generation, open_volumes, runtime_id,
+};
 use crate::machine::{Config, Machine};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_image::{Files, ImageConfig};
 use container_network::address::host_end_name;
 use container_runtime::{
-    Bundle, Limits, LogLimits, Mount, Overrides, Role, SeedFile, bind_shared, build_spec,
+    Bundle, CpuQuota, Limits, LogLimits, Mount, Overrides, Role, SeedFile, bind_shared, build_spec,
 };
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
-use dray_model::resources::{Amounts, Quantities};
+use dray_model::resources::Amounts;
 use dray_model::sandbox::IoLimits;
-use dray_model::spec::{Container, HostPath};
+use dray_model::spec::{Container, HostPath, Resources};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -45,7 +47,9 @@ pub(super) async fn bundle(
         // Files come last, because they may lie in the other mounts.
         let provided = secrets.provide(&fetched)?;
         mounts.extend(provided.mounts);
-        let own = Overrides { mounts, ..overrides(&container, &image, &own_id) };
+        let limits = limits(container.resources, machine.cpu_limit_millis());
+        let oom_score_adj = Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
+        let own = Overrides { mounts, limits, oom_score_adj, ..overrides(&container, &image, &own_id) };
         let files = Files::new(&layers);
         if contents == Contents::Here {
             fill_volumes(machine, &own_id, &container, files)?;
@@ -138,20 +142,40 @@ pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &Instanc
         stdin: container.stdin,
         terminal: container.tty,
         hostname: Some(id.task.to_string()),
-        limits: limits(container.resources.requests, container.resources.limits),
         ..Overrides::default()
     }
 }
 
-pub(super) fn limits(requests: Quantities, limits: Quantities) -> Limits {
+/// Kubernetes' QoS order for the kernel's OOM killer: containers without a memory request go first, then those furthest above
+/// their request. The kernel adds each process's share of the memory, in thousandths. A container that can't exceed its request
+/// keeps zero, because a lower value takes a capability that not every node's root has.
+fn oom_score_adj(Resources { requests, limits }: Resources, capacity_bytes: u64) -> i32 {
+    let Some(request) = requests.memory.or(limits.memory) else { return 1000 };
+    let reserved_permille =
+        i32::try_from(request.0.saturating_mul(1000) / capacity_bytes.max(1)).unwrap_or(1000);
+    if limits.memory.is_some_and(|limit| limit <= request) {
+        0
+    } else {
+        (1000 - reserved_permille).clamp(2, 999)
+    }
+}
+
+/// The quota for so many thousandths of a CPU, or none.
+pub(super) fn cpu_quota(millis: Option<u64>) -> CpuQuota {
+    // The kernel takes no quota below a millisecond.
+    CpuQuota {
+        quota_us: millis.map(|millis| (millis * CPU_PERIOD_US / 1000).max(1000)),
+        period_us: CPU_PERIOD_US,
+    }
+}
+
+/// A container's CPU limit is cut down to its node's: cgroup v1 refuses a quota above the parent's.
+pub(super) fn limits(Resources { requests, limits }: Resources, node_cpu_millis: Option<u64>) -> Limits {
     let some = |amount: u64| Some(amount).filter(|amount| *amount > 0);
     let (asked, most) = (Amounts::from(requests), Amounts::from(limits));
-    let weight = some(asked.cpu_millis).or(some(most.cpu_millis));
     Limits {
-        // One processor is 1024 shares. The kernel takes no less than two shares.
-        cpu_shares: weight.map(|millis| (millis * 1024 / 1000).max(2)),
-        // The kernel takes no quota below a millisecond.
-        cpu_quota_us: some(most.cpu_millis).map(|millis| (millis * CPU_PERIOD_US / 1000).max(1000)),
+        cpu_shares: cpu_shares(Resources { requests, limits }),
+        cpu_quota_us: cpu_quota(some(most.cpu_millis.min(node_cpu_millis.unwrap_or(u64::MAX)))).quota_us,
         cpu_period_us: some(most.cpu_millis).map(|_| CPU_PERIOD_US),
         memory_bytes: some(most.memory_bytes),
         memory_reservation_bytes: some(asked.memory_bytes),
@@ -181,6 +205,7 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dray_model::Quantities;
 
     fn container(value: serde_json::Value) -> Container {
         serde_json::from_value(value).unwrap()
@@ -235,9 +260,31 @@ mod tests {
             memory: Some("64Mi".parse().unwrap()),
             pids: Some(9),
         };
-        let made = limits(requests, most);
+        let resources = Resources { requests, limits: most };
+        assert_eq!(limits(resources, Some(500)).cpu_quota_us, Some(50_000));
+        let made = limits(resources, None);
         assert_eq!((made.cpu_shares, made.cpu_quota_us), (Some(256), Some(150_000)));
         assert_eq!((made.memory_bytes, made.pids), (Some(64 << 20), Some(9)));
-        assert_eq!(limits(Quantities::default(), Quantities::default()), Limits::default());
+        assert_eq!(limits(Resources::default(), Some(500)), Limits::default());
+    }
+
+    #[test]
+    fn the_oom_killer_takes_containers_without_a_request_first() {
+        let memory = |mib: Option<u64>| Quantities {
+            memory: mib.map(|mib| dray_model::MemoryBytes(mib << 20)),
+            ..Quantities::default()
+        };
+        for (request, limit, score) in [
+            (None, None, 1000),
+            (Some(16), None, 969),
+            (Some(256), Some(400), 500),
+            (Some(320), Some(320), 0),
+            (None, Some(64), 0),
+        ] {
+            assert_eq!(
+                oom_score_adj(Resources { requests: memory(request), limits: memory(limit) }, 512 << 20),
+                score
+            );
+        }
     }
 }

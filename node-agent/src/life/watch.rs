@@ -147,7 +147,7 @@ impl Shim {
 
 /// The exit of a container whose shim is gone: the container was killed with it.
 pub(super) fn lost() -> Exit {
-    Exit { code: 137, signal: 9, oom_killed: false, at_ms: unix_ms() }
+    Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() }
 }
 
 /// Whether the container has run long enough for its restarts to be counted from the beginning again.
@@ -164,6 +164,7 @@ pub(crate) fn model_exit(exit: &ShimExit) -> Exit {
         code: exit.code,
         signal: exit.signal.unwrap_or_default(),
         oom_killed: exit.oom,
+        node_oom: exit.node_oom,
         at_ms: exit.finished_at_ms,
     }
 }

@@ -52,6 +52,7 @@ pub(crate) fn about(config: &Config, bounds: &Bounds, criu: &str, cgroup: &str) 
             packet_filter: has_packet_filter(),
             public_key: String::new(),
             mtu: 0,
+            counted: config.capacity.counted.clone(),
         },
     })
 }

@@ -108,8 +108,8 @@ pub(crate) struct Tls {
     pub(crate) key: PathBuf,
 }
 
-/// What all tasks on the node may use together. What isn't set is taken from the machine.
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
+/// What all tasks on the node may use together; the kernel enforces it. What isn't set is taken from the machine.
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Capacity {
     pub(crate) cpu: Option<CpuMillis>,
@@ -117,6 +117,9 @@ pub(crate) struct Capacity {
     pub(crate) pids: Option<u64>,
     /// How much volumes may take on the disk.
     pub(crate) disk: Option<MemoryBytes>,
+    /// Resources that the scheduler only counts, such as `gpu = 2`.
+    #[serde(default)]
+    pub(crate) counted: dray_model::placement::Counted,
 }
 
 /// What keeps tasks and images from taking all of the machine. The module `bounds` has the defaults.

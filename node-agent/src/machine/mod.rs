@@ -137,6 +137,12 @@ impl Machine {
         Ok(())
     }
 
+    /// The CPU that all containers together are limited to, if `[capacity]` offers less than the machine has.
+    pub(crate) fn cpu_limit_millis(&self) -> Option<u64> {
+        Some(self.about.capacity.cpu_millis)
+            .filter(|millis| *millis < u64::from(self.about.capabilities.cpus) * 1000)
+    }
+
     /// The node's network. An error before the node has joined its cluster.
     pub(crate) fn network(&self) -> Result<&NodeNetwork> {
         Ok(&self.joined()?.1)

@@ -186,7 +186,7 @@ fn target(stage: Stage, id: &InstanceId, assignment: &Assignment, failure: Optio
 /// The state of an instance whose shim or container is gone.
 fn dead(state: Option<&State>) -> Instance {
     let Some(state) = state else { return failed(AGENT_RESTARTED.into()) };
-    let lost = Exit { code: 137, signal: 9, oom_killed: false, at_ms: unix_ms() };
+    let lost = Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() };
     let exit = state.exit.as_ref().map_or(lost, model_exit);
     let mut instance = Instance::new(Stage::Exited, exit.at_ms);
     instance.last_exit = Some(exit);

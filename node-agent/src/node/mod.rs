@@ -69,6 +69,7 @@ impl Node {
         if let Err(error) = machine.blocking(|_| Ok(container_volume::remove_stale_traces()?)).await {
             tracing::warn!("failed to remove the trace instances of an earlier agent: {error:#}");
         }
+        crate::instance::reset_priorities(&machine, &parts.life.node);
         let observed = adopt::adopt(&parts, &page.assignment).await?;
         let reports = watch::Sender::default();
         Ok(Node {

@@ -65,7 +65,7 @@ pub(super) async fn ended(machine: &Machine, id: &InstanceId) -> Option<(Exit, O
         Ok(Ok(Adopted::Live(_, state) | Adopted::Dead(Some(state)))) => state.exit,
         Ok(Ok(Adopted::Dead(None)) | Err(_)) => None,
     };
-    let killed = Exit { code: 137, signal: 9, oom_killed: false, at_ms: unix_ms() };
+    let killed = Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() };
     Some(state.map_or((killed, None), |exit| (model_exit(&exit), exit.error)))
 }
 

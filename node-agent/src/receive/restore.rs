@@ -5,7 +5,7 @@ use super::fetch::fetch;
 use super::inbox::Received;
 use crate::clock::Clock;
 use crate::failpoint;
-use crate::instance::{Member, active, live, members, runtime_id};
+use crate::instance::{FreezePriority, Member, active, live, members, runtime_id};
 use crate::life::{Packets, connect, give_back, init_of, let_ping, watch_companion, watch_when};
 use crate::machine::Machine;
 use crate::probe::{remember, standing};
@@ -53,6 +53,7 @@ pub(crate) struct Ready {
     holding: bool,
     /// Lets the restored processes get into their cgroup without a wait.
     moves: Option<QuickMoves>,
+    priority: Option<FreezePriority>,
 }
 
 /// A container beside the main one that is to be restored.
@@ -93,6 +94,7 @@ impl Ready {
             share_processes: task.template.share_processes,
             holding: false,
             moves: None,
+            priority: None,
         })
     }
 
@@ -103,9 +105,12 @@ impl Ready {
         }
         let cgroup = self.target.machine.cgroups.instance(&runtime_id(&self.id));
         let Some(dir) = cgroup.dirs().next().map(Path::to_owned) else { return };
-        let moves = tokio::task::spawn_blocking(move || QuickMoves::begin(&[dir]).once_quick());
+        let (target, id) = (self.target.clone(), self.id.clone());
+        let poised = tokio::task::spawn_blocking(move || {
+            (FreezePriority::new(&target.machine, &target.node, &id), QuickMoves::begin(&[dir]).once_quick())
+        });
         // If this fails, the restore only takes longer.
-        self.moves = moves.await.ok();
+        (self.priority, self.moves) = poised.await.ok().unzip();
     }
 
     /// Keeps back what this node sends to the task, because the source has frozen it. This must not begin earlier:

@@ -14,7 +14,7 @@ use super::throttle::Throttle;
 use super::trees::{SentTrees, Trees};
 use crate::clock::unix_us;
 use crate::failpoint;
-use crate::instance::{Registry, forget_dump, lift_io_limits};
+use crate::instance::{FreezePriority, Registry, forget_dump, lift_io_limits};
 use agent_core::Event;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::criu::Refused;
@@ -279,6 +279,8 @@ struct Notes {
 
 impl Thread {
     fn run(&self, packets: Incoming, left: Left, poised: JoinHandle<Result<()>>, talk: Talk) -> Ended {
+        let _priority =
+            FreezePriority::new(&self.source.machine, &self.source.node, &self.subject.member.instance);
         let notes = Notes {
             packets: RefCell::new(Some(packets)),
             left: RefCell::new(Some(left)),

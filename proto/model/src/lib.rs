@@ -7,6 +7,7 @@
 
 pub mod address;
 pub mod assignment;
+pub mod balancer;
 pub mod catalog;
 pub mod checkpoint;
 pub mod cluster;
@@ -19,17 +20,20 @@ pub mod image;
 pub mod job;
 pub mod migration;
 pub mod node;
+pub mod placement;
 pub mod places;
 pub mod replication;
 pub mod resources;
 pub mod sandbox;
 pub mod schedule;
 pub mod secret;
+pub mod selector;
 pub mod several;
 pub mod signal;
 pub mod spec;
 pub mod task;
 pub mod update;
+pub mod usage;
 pub mod validate;
 pub mod volume;
 pub mod workload;

@@ -3,6 +3,7 @@
 use crate::cpu::CpuFeatures;
 use crate::ids::{NodeName, TaskId};
 use crate::migration::Engine;
+use crate::placement::Counted;
 use crate::resources::Amounts;
 use crate::spec::Labels;
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,7 @@ pub struct Node {
     pub deleting: bool,
     /// When it first joined, in Unix milliseconds.
     pub registered_ms: u64,
-    /// Whether the leader misses its heartbeats, while it isn't lost yet. Users are told; nothing is decided by it.
+    /// Whether the leader misses its heartbeats, while it isn't lost yet. It gets no new tasks meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub silent: bool,
     /// Whether its agent reports that the disk is nearly full. The node gets no new tasks or replicas meanwhile.
@@ -46,6 +47,9 @@ pub struct Node {
     /// What users have done to its labels. `about` has the result, whatever the agent says.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub relabelled: LabelChanges,
+    /// Only tasks that tolerate all of these run here. Written by users.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub taints: BTreeSet<String>,
 }
 
 /// New values of labels. `None` removes a label.
@@ -112,6 +116,9 @@ pub struct Capabilities {
     /// The largest packet between tasks that the network between the nodes lets it take, in bytes. Zero: it doesn't say.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub mtu: u32,
+    /// The counted resources that it offers, such as `gpu`.
+    #[serde(default, skip_serializing_if = "Counted::is_empty")]
+    pub counted: Counted,
 }
 
 /// Whether a release of something, CRIU or a kernel, may not know what another one has or writes. The first two numbers of

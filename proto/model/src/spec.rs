@@ -7,6 +7,7 @@ use crate::health::{Health, Probe};
 use crate::ids::WorkloadName;
 use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
+use crate::placement::{Affinity, Autoscaling, Counted, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
 use crate::sandbox::{Limits, Security, Tmpfs};
 use crate::secret::{File, Source};
@@ -65,6 +66,12 @@ pub struct WorkloadSpec {
     /// Names that only its own tasks know. Each means a workload, a task or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<String, String>,
+    /// Higher priorities are placed first, and preempt lower ones if no migration makes capacity.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub priority: i32,
+    /// Lets CPU usage decide `replicas`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscaling: Option<Autoscaling>,
 }
 
 /// Who reaches a task, and whom it reaches. It can change while the task runs.
@@ -190,6 +197,18 @@ pub struct Template {
     /// Labels a node must carry.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub node_selector: Labels,
+    /// Which nodes, and which other workloads, the tasks are to run with.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub affinity: Affinity,
+    /// The node labels over whose values the tasks are spread evenly.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub topology_spread: Vec<TopologySpread>,
+    /// The taints that don't keep the tasks off a node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub tolerations: BTreeSet<String>,
+    /// What each task takes of its node's counted resources.
+    #[serde(default, skip_serializing_if = "Counted::is_empty")]
+    pub counted_resources: Counted,
     /// Whether the containers see each other's processes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub share_processes: bool,
@@ -211,7 +230,7 @@ impl Template {
         self.containers.iter().any(|container| !container.volumes.is_empty())
     }
 
-    /// This template with those values of another one that can change while a task runs: the limits, how large its volumes are,
+    /// This template with those values of another one that can change while a task runs: the limits, the placement rules, how large its volumes are,
     /// which ports lead to it, and what counts only when the task ends. Whether there are second copies is decided when a task begins: its node has to know
     /// what becomes of the task when the node is lost.
     #[must_use]
@@ -220,6 +239,9 @@ impl Template {
             restart: to.restart.clone(),
             stop_signal: to.stop_signal.clone(),
             stop_grace: to.stop_grace,
+            affinity: to.affinity.clone(),
+            topology_spread: to.topology_spread.clone(),
+            tolerations: to.tolerations.clone(),
             ..self.clone()
         };
         for (container, to) in template.containers.iter_mut().zip(&to.containers) {
@@ -515,6 +537,8 @@ pub struct MigrationPolicy {
     /// What is compared before a migration commits, or a restored checkpoint runs.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
+    /// Whether the balancer may migrate the tasks. Drains and `migrate` do in any case.
+    pub automatic: bool,
 }
 
 impl Default for MigrationPolicy {
@@ -528,6 +552,7 @@ impl Default for MigrationPolicy {
             on_timeout: OnTimeout::default(),
             bandwidth: None,
             verify: Verification::default(),
+            automatic: true,
         }
     }
 }
@@ -565,6 +590,7 @@ impl MigrationPolicy {
             on_timeout: overrides.on_timeout.unwrap_or(self.on_timeout),
             bandwidth: overrides.bandwidth.or(self.bandwidth),
             verify: overrides.verify.unwrap_or(self.verify),
+            automatic: self.automatic,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tasks: what the scheduler wants of each, and what its node says of it.
 
 use crate::address::Mac;
+use crate::balancer::MigrationRecord;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use crate::several::ContainerStatus;
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,9 @@ pub struct Task {
     /// Whether a user wants its processes frozen. Written by that user, and cleared when this run of the container ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
+    /// What its migrations have cost, for the balancer.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub migration_record: MigrationRecord,
 }
 
 impl Task {
@@ -170,6 +174,9 @@ pub struct Exit {
     pub signal: i32,
     /// Whether the kernel killed it for want of memory.
     pub oom_killed: bool,
+    /// Whether that was because the node ran out of memory, and not for the container's own limit.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub node_oom: bool,
     /// When, in Unix milliseconds.
     pub at_ms: u64,
 }

@@ -3,6 +3,7 @@
 
 mod health;
 mod kinds;
+mod placement;
 mod sandbox;
 mod secrets;
 mod several;
@@ -84,6 +85,7 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
     check_update(&mut found, spec.update);
     check_hosts(&mut found, spec);
     kinds::check_kind(&mut found, spec);
+    placement::check_placement(&mut found, name, spec);
     check_template(&mut found, &spec.template);
     found.0
 }
@@ -439,7 +441,8 @@ fn is_label_byte(b: u8) -> bool {
     b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')
 }
 
-fn is_label_key(key: &str) -> bool {
+/// Whether a text can name a label, a taint or a counted resource.
+pub fn is_label_key(key: &str) -> bool {
     let part = |text: &str, max| (1..=max).contains(&text.len()) && text.bytes().all(is_label_byte);
     match key.split_once('/') {
         Some((prefix, name)) => part(prefix, 253) && part(name, 63),

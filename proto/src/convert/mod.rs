@@ -8,14 +8,17 @@ mod checkpoint;
 mod health;
 mod job;
 mod migration;
+mod placement;
 mod places;
 mod resources;
 mod sandbox;
 mod secret;
 mod spec;
 mod update;
+mod usage;
 
 pub use spec::{checked_workload, overrides_from_wire, template_from_wire};
+pub use usage::{histories_from_wire, histories_to_wire, report_from_wire, report_with_histories};
 
 use dray_model::validate::Violation;
 

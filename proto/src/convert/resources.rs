@@ -7,6 +7,7 @@ use dray_model::ids::NodeName;
 use dray_model::node::{About, Capabilities, Liveness, Node};
 use dray_model::resources::Amounts;
 use dray_model::task::{Desired, Exit, Motion, Task, TaskPhase};
+use dray_model::validate::{CPU_MAX, MEMORY_MAX};
 use dray_model::{event, image};
 
 enumeration!(Desired, Desired, "desired", { Run = Run, Stop = Stop });
@@ -56,13 +57,25 @@ impl From<wire::Quantities> for Amounts {
 
 impl From<Exit> for wire::Exit {
     fn from(e: Exit) -> Self {
-        wire::Exit { code: e.code, signal: e.signal, oom_killed: e.oom_killed, at_ms: e.at_ms }
+        wire::Exit {
+            code: e.code,
+            signal: e.signal,
+            oom_killed: e.oom_killed,
+            node_oom: e.node_oom,
+            at_ms: e.at_ms,
+        }
     }
 }
 
 impl From<wire::Exit> for Exit {
     fn from(e: wire::Exit) -> Self {
-        Exit { code: e.code, signal: e.signal, oom_killed: e.oom_killed, at_ms: e.at_ms }
+        Exit {
+            code: e.code,
+            signal: e.signal,
+            oom_killed: e.oom_killed,
+            node_oom: e.node_oom,
+            at_ms: e.at_ms,
+        }
     }
 }
 
@@ -124,6 +137,9 @@ impl From<Node> for wire::Node {
             registered_ms: node.registered_ms,
             since_ms: node.since_ms,
             tasks: 0,
+            taints: node.taints.into_iter().collect(),
+            counted_reserved: Default::default(),
+            measured: None,
         }
     }
 }
@@ -143,6 +159,7 @@ impl From<Capabilities> for wire::Capabilities {
             packet_filter: c.packet_filter,
             public_key: c.public_key,
             mtu: c.mtu,
+            counted: c.counted,
         }
     }
 }
@@ -161,6 +178,7 @@ impl From<wire::Capabilities> for Capabilities {
             packet_filter: c.packet_filter,
             public_key: c.public_key,
             mtu: c.mtu,
+            counted: c.counted,
             cpu_features: CpuFeatures {
                 flags: c.cpu_features.into_iter().collect(),
                 xsave_bytes: c.cpu_xsave_bytes,
@@ -198,6 +216,10 @@ impl TryFrom<wire::Hello> for (NodeName, About) {
             underlay_ip: parsed(&hello.underlay_ip, "underlay_ip")?,
             capabilities: hello.capabilities.unwrap_or_default().into(),
         };
+        // The capacity bounds what the node may claim to use.
+        if about.capacity.cpu_millis > 16 * CPU_MAX || about.capacity.memory_bytes > MEMORY_MAX {
+            return Err(Invalid::field("capacity", "is more than any machine has"));
+        }
         Ok((parsed(&hello.name, "name")?, about))
     }
 }
@@ -227,5 +249,25 @@ impl From<event::Event> for wire::Event {
             repeats: event.repeats,
             first_ms: event.first_ms,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_of_an_absurd_size_is_refused() {
+        let hello = |cpu_millis| wire::Hello {
+            name: "a".into(),
+            capacity: Some(wire::Quantities { cpu_millis: Some(cpu_millis), ..Default::default() }),
+            peer_address: "192.0.2.1:1".into(),
+            underlay_ip: "192.0.2.1".into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            [64_000, u64::MAX].map(|cpu| <(NodeName, About)>::try_from(hello(cpu)).is_ok()),
+            [true, false]
+        );
     }
 }

@@ -102,6 +102,8 @@ impl From<WorkloadSpec> for wire::WorkloadSpec {
             network: Some(network.into()),
             client_affinity: spec.session_affinity == spec::SessionAffinity::ClientIp,
             unready_fallback: spec.unready_fallback,
+            priority: spec.priority,
+            autoscaling: spec.autoscaling.map(Into::into),
         }
     }
 }
@@ -138,13 +140,14 @@ pub(super) fn session_affinity(of_client: bool) -> spec::SessionAffinity {
 impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
     type Error = Invalid;
     fn try_from(spec: wire::WorkloadSpec) -> Result<Self, Invalid> {
+        let automatic = spec.migration.and_then(|policy| policy.automatic).unwrap_or(true);
         let migration = overrides_from_wire(spec.migration.unwrap_or_default(), "spec.migration.")?;
         let network = spec::NetworkPolicy::try_from(spec.network.unwrap_or_default())?;
         Ok(WorkloadSpec {
             kind: enumerated::<wire::WorkloadKind, _>(spec.kind, "spec.kind")?,
             replicas: spec.replicas,
             template: template_from_wire(required(spec.template, "spec.template")?)?,
-            migration: spec::MigrationPolicy::default().with(&migration),
+            migration: spec::MigrationPolicy { automatic, ..Default::default() }.with(&migration),
             on_node_loss: match spec.on_node_loss {
                 0 => None,
                 chosen => Some(enumerated::<wire::NodeLossPolicy, _>(chosen, "spec.onNodeLoss")?),
@@ -158,6 +161,8 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
             egress: network.egress,
             hosts: network.hosts,
             session_affinity: session_affinity(spec.client_affinity),
+            priority: spec.priority,
+            autoscaling: spec.autoscaling.map(Into::into),
             unready_fallback: spec.unready_fallback,
         })
     }
@@ -187,6 +192,7 @@ impl From<spec::MigrationPolicy> for wire::MigrationPolicy {
             on_timeout: wire::OnTimeout::from(policy.on_timeout).into(),
             bandwidth_bytes_per_s: policy.bandwidth.unwrap_or_default().0,
             verify: wire::Verification::from(policy.verify).into(),
+            automatic: Some(policy.automatic),
         }
     }
 }
@@ -226,6 +232,10 @@ impl From<Template> for wire::Template {
             stop_signal: template.stop_signal.unwrap_or_default(),
             stop_grace_ms: Some(millis(template.stop_grace)),
             node_selector: template.node_selector,
+            affinity: (!dray_model::is_default(&template.affinity)).then(|| template.affinity.into()),
+            topology_spread: template.topology_spread.into_iter().map(Into::into).collect(),
+            tolerations: template.tolerations.into_iter().collect(),
+            counted_resources: template.counted_resources,
             share_processes: template.share_processes,
         }
     }
@@ -248,6 +258,10 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid>
         },
         stop_signal: filled(template.stop_signal),
         stop_grace: template.stop_grace_ms.map_or_else(Template::default_stop_grace, Duration::from_millis),
+        affinity: template.affinity.unwrap_or_default().try_into()?,
+        topology_spread: template.topology_spread.into_iter().map(Into::into).collect(),
+        tolerations: template.tolerations.into_iter().collect(),
+        counted_resources: template.counted_resources,
         node_selector: template.node_selector,
         share_processes: template.share_processes,
     })

@@ -10,6 +10,7 @@
 //! from source to target). Both give an epoch that nobody ever had.
 
 mod abort;
+mod balancing;
 mod checkpoints;
 mod copies;
 mod daemons;
@@ -181,7 +182,16 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             };
             migrations::create(state, tasks, aim, overrides, reason)
         }
-        Op::Rebalance { chosen, .. } => migrations::rebalance(state, chosen),
+        Op::Rebalance { moves_max, chosen } => migrations::rebalance(state, chosen, *moves_max == 0),
+        Op::ConfigureBalancer { mode, eagerness, quiet_hours } => {
+            balancing::configure(state, *mode, *eagerness, quiet_hours.as_deref())
+        }
+        Op::TaintNode { node, add, remove } => nodes::taint(state, node, add, remove),
+        Op::Preempt(preemption) => balancing::preempt(state, preemption),
+        Op::Autoscale { name, etag, replicas, reason } => {
+            workloads::scale(state, name, *replicas, Some(etag))
+                .inspect(|_| workloads::note(state, name, "Autoscaled", reason.clone()))
+        }
         Op::ReserveMigration { id, limits, link_limit } => {
             migrations::reserve(state, *id, limits, *link_limit)
         }

@@ -4,6 +4,7 @@
 use crate::level::Level;
 use crate::outcome::Blocked;
 use dray_model::assignment::{CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskReport};
+use dray_model::balancer::{BalancerMode, QuietHours};
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin, Subject};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::node::{About, Capabilities, LabelChanges};
@@ -130,7 +131,7 @@ pub enum Op {
         /// The destination. The group's present node cancels the move.
         node: NodeName,
     },
-    /// Notes that a user is about to enter an object or read its data. Only an event comes of it.
+    /// Records an event and changes nothing else: a user is about to enter an object or read its data, or the balancer suggests something.
     NoteAccess {
         /// The event's object.
         object: String,
@@ -212,12 +213,43 @@ pub enum Op {
         /// The node.
         node: NodeName,
     },
-    /// Moves tasks so that the nodes are evenly full.
+    /// Starts the migrations of a balancing plan. One that is no longer possible is left out.
     Rebalance {
-        /// How many at most.
+        /// How many a user has allowed. Zero: the balancer has started them by itself.
         moves_max: u32,
-        /// Which, and where to, as who proposes this has decided.
-        chosen: Vec<(TaskId, NodeName)>,
+        /// The plan, as who proposes this has made it.
+        chosen: Vec<PlannedMigration>,
+    },
+    /// Changes the balancer's settings. What is `None` stays.
+    ConfigureBalancer {
+        /// The mode.
+        mode: Option<BalancerMode>,
+        /// The eagerness.
+        eagerness: Option<u32>,
+        /// The quiet hours: none or one. A nested `Option` wouldn't survive JSON.
+        quiet_hours: Option<Vec<QuietHours>>,
+    },
+    /// Adds and removes taints of a node.
+    TaintNode {
+        /// The node.
+        node: NodeName,
+        /// The taints to add.
+        add: BTreeSet<String>,
+        /// The taints to remove.
+        remove: BTreeSet<String>,
+    },
+    /// Stops tasks to make capacity for one with a higher priority.
+    Preempt(Preemption),
+    /// Changes the replicas of a workload because of its CPU usage.
+    Autoscale {
+        /// The workload.
+        name: WorkloadName,
+        /// Only if this is still the workload's etag.
+        etag: String,
+        /// How many.
+        replicas: u32,
+        /// The numbers behind it, for people.
+        reason: String,
     },
     /// Ends a migration that isn't decided, and those of its group: the tasks
     /// stay at their sources.
@@ -529,6 +561,28 @@ pub enum Op {
         /// Its name.
         name: WorkloadName,
     },
+}
+
+/// One migration of a balancing plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedMigration {
+    /// The task.
+    pub task: TaskId,
+    /// Where it goes.
+    pub target: NodeName,
+    /// What the migration is for, with the numbers.
+    pub reason: String,
+}
+
+/// Tasks of one node that have to give way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preemption {
+    /// The task that waits.
+    pub pending: TaskId,
+    /// Their node.
+    pub node: NodeName,
+    /// The tasks to stop.
+    pub victims: Vec<TaskId>,
 }
 
 /// A volume that an import has stored on a node.

@@ -1,6 +1,6 @@
 //! The scheduler's decisions: what may be asked ([`command`]), what is
 //! replicated ([`state`]), how a request changes it ([`apply()`]), what to do
-//! next ([`plan()`]), what a node is told ([`assignment()`]), whom the leader
+//! next ([`plan()`]), which tasks to migrate ([`balance`]), what a node is told ([`assignment()`]), whom the leader
 //! hears from ([`liveness`]), and one voter of the Raft group ([`replica`]).
 //! Schedulers of different versions agree by a [`level`].
 //!
@@ -14,6 +14,7 @@
 pub mod admission;
 pub mod apply;
 pub mod assignment;
+pub mod balance;
 pub mod checkpoints;
 pub mod clock;
 pub mod codec;
@@ -21,6 +22,7 @@ pub mod command;
 pub mod council;
 pub mod level;
 pub mod liveness;
+pub mod load;
 mod moves;
 pub mod outcome;
 pub mod place;

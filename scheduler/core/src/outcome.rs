@@ -82,13 +82,6 @@ pub enum Reply {
         /// The migrations' numbers, in the order of the tasks' names.
         ids: Vec<MigrationId>,
     },
-    /// A drain began.
-    Drain {
-        /// What will move.
-        moving: Vec<TaskId>,
-        /// What can't, as things are now.
-        blocked: Vec<Blocked>,
-    },
     /// The steps of a plan are done.
     Steps {
         /// How many of them changed something.

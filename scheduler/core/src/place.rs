@@ -1,23 +1,27 @@
 //! Which node can take a task, why another can't, and which is best.
 //!
-//! [`feasible`] is the one answer to "can it?": placing, moving, validating
-//! and explaining all ask it.
+//! [`Constraints::check`] is the one answer to "can it?": placing, draining, balancing, validating and explaining all ask it.
 
+mod constraints;
+mod draining;
 mod moving;
 mod ranking;
+mod room;
 mod shortage;
 mod tally;
 mod terms;
 
-pub(crate) use moving::{
-    Aim, check_leaves, check_move_within, check_moves, has_nothing_to_carry, idle_volumes_to_drain, to_drain,
-};
-pub use moving::{Move, Wish, check_move, choose};
-pub(crate) use ranking::siblings;
-pub use ranking::{Ranking, Room};
-pub(crate) use shortage::{shortage, way_to_room};
+pub(crate) use constraints::{Constraints, Fit, mebibytes};
+pub use draining::{DrainPlan, plan_drain};
+pub(crate) use draining::{has_nothing_to_carry, to_drain};
+pub(crate) use moving::{Aim, check_moves, constraints_to_move};
+pub use moving::{Move, Wish, check_move, check_move_within, choose};
+pub(crate) use ranking::Ranking;
+pub use room::Room;
+pub(crate) use room::When;
+pub(crate) use shortage::{rule_warnings, shortage};
 pub use tally::Tally;
-pub(crate) use terms::checkpoint_terms;
+pub(crate) use terms::{best_engine, checkpoint_terms};
 
 use crate::checkpoints::{Start, needed};
 use crate::refusal::Obstacle;
@@ -25,9 +29,11 @@ use crate::replication::VolumeGroup;
 use crate::state::{State, disk, needs};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::node::Capabilities;
+use dray_model::placement::{Affinity, Counted, TopologySpread};
 use dray_model::resources::{Amounts, CpuMillis, MemoryBytes};
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
+use std::collections::BTreeSet;
 
 /// What a node must offer to take one task.
 #[derive(Debug, Clone)]
@@ -48,6 +54,14 @@ pub struct Needs {
     pub host_paths: Vec<String>,
     /// Whether not everybody may reach it, or it not everybody.
     pub packet_filter: bool,
+    /// Its rules about labels and neighbors.
+    pub affinity: Affinity,
+    /// Its rules about spread.
+    pub topology_spread: Vec<TopologySpread>,
+    /// The taints that it tolerates.
+    pub tolerations: BTreeSet<String>,
+    /// What it takes of the node's counted resources.
+    pub counted: Counted,
 }
 
 /// The only node where a task can start.
@@ -85,6 +99,10 @@ impl Needs {
                 .map(|host| host.path.clone())
                 .collect(),
             packet_filter: false,
+            affinity: template.affinity.clone(),
+            topology_spread: template.topology_spread.clone(),
+            tolerations: template.tolerations.clone(),
+            counted: template.counted_resources.clone(),
         }
     }
 
@@ -159,21 +177,13 @@ fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
     state.migrations().values().filter(left).map(|m| (m.source.clone(), m.id)).collect()
 }
 
-/// Whether a node can take a task, as things are.
-///
-/// # Errors
-/// The first obstacle, the most lasting kind first.
-pub fn feasible(state: &State, needs: &Needs, node: &Node) -> Result<(), Obstacle> {
-    feasible_with(needs, node, state.free(node))
-}
-
-/// [`feasible`], with what a plan has left free.
+/// The part of [`Constraints::check`] that doesn't depend on other tasks, but for what they leave free.
 fn feasible_with(needs: &Needs, node: &Node, free: Amounts) -> Result<(), Obstacle> {
     match &needs.home {
-        Some(home) => check_home(home, node)?,
-        None => check_open(node)?,
+        // Taints and affinity don't keep a task from its volumes: it starts there, and then migrates.
+        Some(home) => check_home(home, node).and_then(|()| check_facilities(needs, node))?,
+        None => check_open(node).and_then(|()| check_suits(needs, node))?,
     }
-    check_suits(needs, node)?;
     if let Some(carried) = &needs.carried {
         terms::check_target(carried, &node.about.capabilities)?;
     }
@@ -183,8 +193,26 @@ fn feasible_with(needs: &Needs, node: &Node, free: Amounts) -> Result<(), Obstac
     check_room(needs.amounts, free)
 }
 
-/// Whether a node has the labels and facilities that a task needs.
+/// Whether a node has the labels and facilities that a task needs, and no taint that it doesn't tolerate.
 pub(crate) fn check_suits(needs: &Needs, node: &Node) -> Result<(), Obstacle> {
+    check_facilities(needs, node)?;
+    check_affinity(&needs.affinity, node)?;
+    check_taints(&needs.tolerations, node)
+}
+
+pub(crate) fn check_affinity(affinity: &Affinity, node: &Node) -> Result<(), Obstacle> {
+    let unmet = affinity.required().find(|rule| !rule.selects(&node.about.labels));
+    unmet.map_or(Ok(()), |rule| Err(Obstacle::Selector { selector: rule.to_string() }))
+}
+
+pub(crate) fn check_taints(tolerations: &BTreeSet<String>, node: &Node) -> Result<(), Obstacle> {
+    node.taints
+        .difference(tolerations)
+        .next()
+        .map_or(Ok(()), |taint| Err(Obstacle::Taint { taint: taint.clone() }))
+}
+
+fn check_facilities(needs: &Needs, node: &Node) -> Result<(), Obstacle> {
     check_selector(&needs.selector, node)?;
     if needs.packet_filter && !node.about.capabilities.packet_filter {
         return Err(Obstacle::NoPacketFilter);
@@ -225,6 +253,7 @@ fn check_open(node: &Node) -> Result<(), Obstacle> {
     match node.liveness {
         Liveness::Lost => Err(Obstacle::Lost),
         Liveness::Ready if node.draining => Err(Obstacle::Draining),
+        Liveness::Ready if node.silent => Err(Obstacle::Silent),
         Liveness::Ready if node.cordoned => Err(Obstacle::Cordoned),
         Liveness::Ready if node.disk_pressure => Err(Obstacle::DiskPressure),
         Liveness::Ready => Ok(()),

@@ -4,7 +4,6 @@
 //! again once they are applied, until nothing is left to do; a step that the
 //! state has overtaken is refused by `apply` and does no harm.
 
-mod balance;
 mod checkpoints;
 mod copies;
 mod deadlines;
@@ -15,19 +14,20 @@ mod queue;
 mod replicas;
 mod rollout;
 
-pub use balance::{Balance, balance, loads};
-pub(crate) use placement::why_waits;
+pub(crate) use placement::{by_priority, due, why_waits};
 
 use crate::command::Op;
+use crate::load::Loads;
 use crate::moves::Site;
 use crate::place::Room;
 use crate::spares::Spares;
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// How eagerly to plan.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Config {
     /// Most steps of one plan.
     pub steps_max: usize,
@@ -49,6 +49,8 @@ pub struct Config {
     /// Nodes that the leader doesn't hear from at the moment. A new task whose
     /// best node is among them waits.
     pub silent: BTreeSet<NodeName>,
+    /// The load as of the last balancing round.
+    pub loads: Arc<Loads>,
     /// How long a lost node may take to come back before the second copies of its volumes are used, and others are made.
     pub give_up_ms: u64,
 }
@@ -64,6 +66,7 @@ impl Default for Config {
             moves_per_link: None,
             retry_ms: 10_000,
             silent: BTreeSet::new(),
+            loads: Arc::default(),
             give_up_ms: 300_000,
         }
     }
@@ -142,7 +145,7 @@ pub fn plan(state: &State, now_ms: u64, config: &Config) -> Plan {
     replicas::plan_slots(state, &mut plan);
     let mut spares = Spares::new(state);
     rollout::plan_updates(state, &mut spares, now_ms, &mut plan);
-    let mut room = Room::with_silent(state, &config.silent);
+    let mut room = Room::with_loads(state, &config.loads).with_silent(&config.silent);
     placement::plan_placements(&mut room, &mut plan);
     drain::plan_moves(&mut room, &mut spares, now_ms, config, &mut plan);
     // After placing and moving: tasks come first for disk capacity.

@@ -572,6 +572,57 @@ pub enum Obstacle {
     /// The leader doesn't hear from it.
     #[error("it is lost")]
     Lost,
+    /// The leader misses its heartbeats.
+    #[error("it is silent")]
+    Silent,
+    /// It doesn't meet a required node affinity.
+    #[error("its labels don't match `{selector}`")]
+    Selector {
+        /// The rule.
+        selector: String,
+    },
+    /// It has a taint that the task doesn't tolerate.
+    #[error("it has the taint {taint}")]
+    Taint {
+        /// The first such taint.
+        taint: String,
+    },
+    /// It lacks a workload that the task must run with.
+    #[error("it runs no task of {workload} (`affinity.with`)")]
+    Affinity {
+        /// That workload.
+        workload: WorkloadName,
+    },
+    /// It runs a workload that the task must stay away from.
+    #[error("it runs a task of {workload} (`affinity.awayFrom`)")]
+    AntiAffinity {
+        /// That workload.
+        workload: WorkloadName,
+    },
+    /// A strict topology spread wants the task in another domain.
+    #[error("its {key} has more of the workload's tasks than another (`topologySpread`)")]
+    Skew {
+        /// The label.
+        key: String,
+    },
+    /// Too little of a counted resource.
+    #[error("insufficient {resource} (needs {needs}, {free} free)")]
+    Counted {
+        /// The resource's name.
+        resource: String,
+        /// What the task needs.
+        needs: u64,
+        /// What is free.
+        free: u64,
+    },
+    /// Its memory is in use, whatever is reserved.
+    #[error("too little unused memory (the task uses {needs}, {free} left)")]
+    MemoryInUse {
+        /// What the task uses.
+        needs: MemoryBytes,
+        /// What a migration may still bring.
+        free: MemoryBytes,
+    },
     /// An operator keeps new tasks away.
     #[error("it is cordoned")]
     Cordoned,
@@ -691,9 +742,17 @@ impl Obstacle {
     pub fn free(&self) -> u64 {
         match self {
             Obstacle::Cpu { free, .. } => free.0,
-            Obstacle::Memory { free, .. } | Obstacle::Disk { free, .. } => free.0,
-            Obstacle::Pids { free, .. } => *free,
+            Obstacle::Memory { free, .. }
+            | Obstacle::Disk { free, .. }
+            | Obstacle::MemoryInUse { free, .. } => free.0,
+            Obstacle::Pids { free, .. } | Obstacle::Counted { free, .. } => *free,
             Obstacle::Lost
+            | Obstacle::Silent
+            | Obstacle::Selector { .. }
+            | Obstacle::Taint { .. }
+            | Obstacle::Affinity { .. }
+            | Obstacle::AntiAffinity { .. }
+            | Obstacle::Skew { .. }
             | Obstacle::Cordoned
             | Obstacle::Draining
             | Obstacle::DiskPressure

@@ -7,6 +7,7 @@ use dray_model::{Desired, Task, Workload};
 use std::collections::BTreeMap;
 
 /// What is left of each workload's `mayBeMissing`, once the steps planned so far are done.
+#[derive(Clone)]
 pub(crate) struct Spares<'a> {
     state: &'a State,
     left: BTreeMap<&'a WorkloadName, u32>,
@@ -17,16 +18,20 @@ impl<'a> Spares<'a> {
         Spares { state, left: BTreeMap::new() }
     }
 
-    /// Whether a task may be interrupted; notes that it will be. One that doesn't serve is missing already.
+    /// Whether a task may be interrupted; notes that it will be.
     pub(crate) fn take(&mut self, task: &'a Task) -> bool {
-        let Some(workload) = self.state.workload(&task.id.workload) else { return true };
-        if !serves(self.state, task) {
-            return true;
-        }
-        let left = self.left.entry(&workload.name).or_insert_with(|| spare(self.state, workload));
-        let may = *left > 0;
-        *left = left.saturating_sub(1);
-        may
+        self.left_for(task).is_none_or(|left| std::mem::replace(left, left.saturating_sub(1)) > 0)
+    }
+
+    /// Whether a task may be interrupted.
+    pub(crate) fn allows(&mut self, task: &'a Task) -> bool {
+        self.left_for(task).is_none_or(|left| *left > 0)
+    }
+
+    /// `None` for a task that doesn't serve: it is missing already.
+    fn left_for(&mut self, task: &'a Task) -> Option<&mut u32> {
+        let workload = self.state.workload(&task.id.workload).filter(|_| serves(self.state, task))?;
+        Some(self.left.entry(&workload.name).or_insert_with(|| spare(self.state, workload)))
     }
 }
 

@@ -28,8 +28,8 @@ pub use migrations::{FINISHED_KEPT, Migrations};
 pub(crate) use requests::Known;
 pub use requests::{REQUESTS_KEPT, Requests};
 pub use shares::{CHECKPOINT_COPIES, IMAGE_COPIES};
+pub(crate) use usage::{Claim, disk, needs};
 pub use usage::{NodeUse, Taken};
-pub(crate) use usage::{disk, needs};
 pub use volumes::Volumes;
 
 use crate::council::Councils;
@@ -37,6 +37,7 @@ use crate::level::Level;
 use crate::outcome::{Change, Concerned};
 use crate::replication::VolumeGroup;
 use dray_model::address::ClusterCidr;
+use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
 use dray_model::resources::Amounts;
@@ -71,6 +72,8 @@ pub struct Tables {
     pub(crate) images: BTreeMap<String, Image>,
     pub(crate) checkpoints: BTreeMap<CheckpointName, Checkpoint>,
     pub(crate) councils: Councils,
+    #[serde(default)]
+    pub(crate) balancer: BalancerSettings,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: Addresses,
     /// Secrets of all kinds, by `KIND/NAME`.
@@ -88,6 +91,8 @@ pub struct State {
     progress: Progress,
     /// The tasks that are to be restored from a checkpoint.
     restoring: BTreeSet<TaskId>,
+    /// The workloads that have a `with` or an `awayFrom` rule.
+    neighborly: BTreeSet<WorkloadName>,
     changes: Vec<Change>,
     concerned: Concerned,
     /// The user whose command is being applied.
@@ -113,6 +118,7 @@ impl State {
             images: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
             councils: Councils::default(),
+            balancer: BalancerSettings::default(),
             volumes: Volumes::default(),
             service_addresses: Addresses::new(cidr.services()),
             secrets: BTreeMap::new(),
@@ -131,6 +137,12 @@ impl State {
                 .values()
                 .filter(|task| task.restore.is_some())
                 .map(|t| t.id.clone())
+                .collect(),
+            neighborly: tables
+                .workloads
+                .values()
+                .filter(|w| w.spec.template.affinity.names_workloads())
+                .map(|w| w.name.clone())
                 .collect(),
             tables,
             changes: Vec::new(),
@@ -151,6 +163,16 @@ impl State {
     /// The rules that the cluster goes by.
     pub fn level(&self) -> Level {
         self.tables.level
+    }
+
+    /// How load is balanced.
+    pub fn balancer(&self) -> &BalancerSettings {
+        &self.tables.balancer
+    }
+
+    /// The workloads that have a `with` or an `awayFrom` rule.
+    pub(crate) fn with_neighbor_rules(&self) -> impl Iterator<Item = &Workload> {
+        self.neighborly.iter().filter_map(|name| self.workload(name))
     }
 
     /// The nodes that answer for all when there is no leader.
@@ -294,8 +316,13 @@ impl State {
     }
 
     /// What a task takes.
-    pub(crate) fn needs(&self, task: &TaskId) -> Amounts {
+    pub fn needs(&self, task: &TaskId) -> Amounts {
         usage::needs_of(&self.tables, task)
+    }
+
+    /// What a task reserves of its node.
+    pub(crate) fn claim<'a>(&'a self, task: &'a Task) -> Claim<'a> {
+        Claim::of(&self.tables, task)
     }
 
     /// What is taken of a node, and by which tasks.

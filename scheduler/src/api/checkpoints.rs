@@ -2,13 +2,13 @@
 
 use super::error::{missing, of_refusal, parsed, relayed};
 use super::images::receiver;
-use super::select::Selector;
 use super::stream::{Boxed, relay, until_broken};
 use super::tasks::render_task;
 use super::watch::Watched;
 use super::{Api, WriteOptions, gone};
 use dray_model::checkpoint::{Origin, Subject};
 use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
+use dray_model::selector::Selector;
 use dray_model::spec::Labels;
 use dray_model::{Checkpoint, Liveness};
 use dray_proto::convert::Invalid;
@@ -59,7 +59,7 @@ impl Checkpoints for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListCheckpointsResponse>, Status> {
-        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let shown = state.checkpoints().values().filter(|c| !c.deleted);
             let selected = shown.filter(|c| selector.selects(&c.subject.labels));

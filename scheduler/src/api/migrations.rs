@@ -1,19 +1,18 @@
 //! The service `Migrations`.
 
 use super::error::{of_refusal, parsed};
-use super::select::Selector;
 use super::stream::Boxed;
 use super::watch::Watched;
 use super::workloads::labels_of;
 use super::{Api, WriteOptions, gone};
-use crate::clock::now_ms;
 use crate::transfers::{Board, Transfers};
+use crate::usage;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
+use dray_model::selector::Selector;
 use dray_model::spec::{Labels, MigrationOverrides};
 use dray_proto::convert::overrides_from_wire;
 use dray_proto::v1 as wire;
-use scheduler_core::place::choose;
-use scheduler_core::plan::{Balance, balance, loads};
+use scheduler_core::place::{Room, choose};
 use scheduler_core::waiting::Reasons;
 use scheduler_core::{Blocked, Change, Op, Refusal, Reply, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,34 +57,6 @@ impl Migrations for Api {
         self.preflight_of(request.into_inner()).await.map(Response::new)
     }
 
-    async fn rebalance(
-        &self,
-        request: Request<wire::RebalanceRequest>,
-    ) -> Result<Response<wire::RebalanceResponse>, Status> {
-        let wire::RebalanceRequest { moves_max, request_id, validate_only } = request.into_inner();
-        let state = self.read(State::clone).await?;
-        let plan = tokio::task::spawn_blocking(move || balance(state, now_ms(), moves_max)).await;
-        let Balance { moves: chosen, reasons, blocked } =
-            plan.map_err(|error| Status::internal(error.to_string()))?.map_err(of_refusal)?;
-        let op = Op::Rebalance { moves_max, chosen };
-        let options = WriteOptions { request_id, validate_only };
-        let balanced = self.write(op, options, |state, reply| {
-            let ids = ids_of(reply);
-            let loads = loads(state, &ids).into_iter().map(|(node, (before, after))| wire::NodeLoad {
-                node: node.into(),
-                before_permille: before,
-                after_permille: after,
-            });
-            wire::RebalanceResponse {
-                migrations: self.rendered(state, &ids),
-                loads: loads.collect(),
-                reasons: reasons.into_iter().map(|(task, reason)| (task.into(), reason)).collect(),
-                blocked: blocked.into_iter().map(render_blocked).collect(),
-            }
-        });
-        Ok(Response::new(balanced.await?))
-    }
-
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Migration>, Status> {
         let id = parsed(&request.into_inner().name, "name")?;
         let found = self.read(|state| state.migration(id).map(|m| self.transfers.render(m))).await?;
@@ -96,7 +67,7 @@ impl Migrations for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
-        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let labels = |m: &dray_model::Migration| labels_of(state, &m.task.workload);
             let selected = state.migrations().values().filter(|m| selector.selects(&labels(m)));
@@ -185,11 +156,17 @@ impl Api {
     async fn choose(&self, asked: &Asked) -> Result<Option<BTreeMap<TaskId, NodeName>>, Status> {
         match asked.target {
             Some(_) => Ok(None),
-            None => self.read(|state| Some(choose(state, &asked.tasks, &asked.overrides))).await,
+            None => {
+                let loads = usage::loads(&self.cluster).await;
+                self.read(|state| {
+                    Some(choose(Room::with_loads(state, &loads), &asked.tasks, &asked.overrides))
+                })
+                .await
+            }
         }
     }
 
-    fn rendered(&self, state: &State, ids: &[MigrationId]) -> Vec<wire::Migration> {
+    pub(super) fn rendered(&self, state: &State, ids: &[MigrationId]) -> Vec<wire::Migration> {
         let found = ids.iter().filter_map(|id| state.migration(*id));
         found.map(|migration| self.transfers.render(migration)).collect()
     }
@@ -240,7 +217,7 @@ impl Watched for WatchedMigrations {
 }
 
 /// The migrations that a request made.
-fn ids_of(reply: Reply) -> Vec<MigrationId> {
+pub(super) fn ids_of(reply: Reply) -> Vec<MigrationId> {
     let Reply::Migrations { ids } = reply else { return Vec::new() };
     ids
 }

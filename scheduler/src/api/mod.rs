@@ -7,6 +7,7 @@
 
 mod agents;
 mod audit;
+mod balancer;
 mod checkpoints;
 mod cluster;
 mod containers;
@@ -19,7 +20,6 @@ mod ports;
 mod preflight;
 mod registries;
 mod secrets;
-pub mod select;
 mod startable;
 mod stream;
 mod tasks;
@@ -39,6 +39,7 @@ use scheduler_core::{Command, Op, Reply, State, apply};
 use tonic::Status;
 use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::InterceptedService;
+use wire::balancer_server::BalancerServer;
 use wire::checkpoints_server::CheckpointsServer;
 use wire::cluster_server::ClusterServer;
 use wire::containers_server::ContainersServer;
@@ -83,7 +84,7 @@ impl Api {
             )+};
         }
         add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
-        add!(ClusterServer, ContainersServer, VolumesServer, RegistriesServer, SecretsServer);
+        add!(ClusterServer, ContainersServer, VolumesServer, RegistriesServer, SecretsServer, BalancerServer);
         let secrets = NodeSecretsServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
     }

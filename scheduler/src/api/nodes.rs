@@ -2,18 +2,20 @@
 
 use super::error::{of_refusal, parsed, relayed};
 use super::migrations::render_blocked;
-use super::select::Selector;
 use super::stream::Boxed;
 use super::watch::Watched;
 use super::{Api, WriteOptions, gone};
+use crate::usage::{self, Detail, with_metrics};
 use dray_model::Node;
 use dray_model::ids::NodeName;
+use dray_model::selector::Selector;
 use dray_model::spec::Labels;
-use dray_model::validate::label_violations;
+use dray_model::validate::{is_label_key, label_violations};
 use dray_proto::convert::Invalid;
 use dray_proto::v1 as wire;
+use scheduler_core::place::{DrainPlan, Room, plan_drain};
 use scheduler_core::waiting::Reasons;
-use scheduler_core::{Change, Op, Refusal, Reply, State};
+use scheduler_core::{Change, Op, Refusal, State};
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Request, Response, Status};
 use wire::nodes_server::Nodes;
@@ -26,20 +28,26 @@ impl Nodes for Api {
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Node>, Status> {
         let node = parsed(&request.into_inner().name, "name")?;
         let found = self.read(|state| node_named(state, &node)).await?;
-        Ok(Response::new(found.ok_or_else(|| of_refusal(Refusal::UnknownNode { node }))?))
+        let mut found = found.ok_or_else(|| of_refusal(Refusal::UnknownNode { node }))?;
+        self.add_usage(std::slice::from_mut(&mut found)).await;
+        Ok(Response::new(found))
     }
 
     async fn list(
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListNodesResponse>, Status> {
-        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let selected = state.nodes().values().filter(|node| selector.selects(&node.about.labels));
             let nodes = selected.map(|node| render_node(state, node)).collect();
             wire::ListNodesResponse { nodes, index: state.applied() }
         });
-        Ok(Response::new(list.await?))
+        let mut list = list.await?;
+        if !request.get_ref().last_known {
+            self.add_usage(&mut list.nodes).await;
+        }
+        Ok(Response::new(list))
     }
 
     async fn watch(
@@ -69,6 +77,19 @@ impl Nodes for Api {
         self.write_node(node.unwrap_or_default(), |node| Op::LabelNode { node, changes }).await
     }
 
+    async fn taint(&self, request: Request<wire::TaintNodeRequest>) -> Result<Response<wire::Node>, Status> {
+        let wire::TaintNodeRequest { node, add, remove } = request.into_inner();
+        if let Some(bad) = add.iter().find(|taint| !is_label_key(taint)) {
+            return Err(Invalid::field(
+                "taints",
+                format!("{bad:?} is not a name: write one like `gpu`, without value or effect"),
+            )
+            .into());
+        }
+        let (add, remove) = (add.into_iter().collect(), remove.into_iter().collect());
+        self.write_node(node.unwrap_or_default(), |node| Op::TaintNode { node, add, remove }).await
+    }
+
     async fn delete(
         &self,
         request: Request<wire::DeleteNodeRequest>,
@@ -92,7 +113,16 @@ impl Nodes for Api {
         let name: NodeName = parsed(&request.name, "name")?;
         let op = Op::Drain { node: name.clone() };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let drain = self.write(op, options, |state, reply| drained(node_named(state, &name), reply));
+        self.cluster.settle().await?;
+        let loads = usage::loads(&self.cluster).await;
+        let drain = self.write(op, options, |state, _| {
+            let DrainPlan { moving, blocked } = plan_drain(Room::with_loads(state, &loads), &name);
+            wire::DrainResponse {
+                node: node_named(state, &name),
+                moving: moving.into_iter().map(String::from).collect(),
+                blocked: blocked.into_iter().map(render_blocked).collect(),
+            }
+        });
         Ok(Response::new(drain.await?))
     }
 
@@ -120,6 +150,20 @@ impl Nodes for Api {
 }
 
 impl Api {
+    async fn add_usage(&self, nodes: &mut [wire::Node]) {
+        let added = with_metrics(&self.cluster, Detail::Totals, |_, metrics, now_ms| {
+            for node in nodes {
+                let total = node.name.parse().ok().and_then(|name| metrics.total(&name, now_ms));
+                node.measured = total.map(|total| wire::Quantities {
+                    cpu_millis: Some(total.cpu_millis),
+                    memory_bytes: Some(total.working_set_bytes),
+                    ..Default::default()
+                });
+            }
+        });
+        added.await;
+    }
+
     async fn write_node(
         &self,
         request: wire::NodeRequest,
@@ -164,22 +208,12 @@ impl Watched for WatchedNodes {
     }
 }
 
-fn drained(node: Option<wire::Node>, reply: Reply) -> wire::DrainResponse {
-    let Reply::Drain { moving, blocked } = reply else {
-        return wire::DrainResponse { node, ..Default::default() };
-    };
-    wire::DrainResponse {
-        node,
-        moving: moving.into_iter().map(String::from).collect(),
-        blocked: blocked.into_iter().map(render_blocked).collect(),
-    }
-}
-
 /// A node with what is taken of it.
 pub(super) fn render_node(state: &State, node: &Node) -> wire::Node {
     let usage = state.usage(&node.name);
     wire::Node {
         used: Some(usage.taken.amounts.into()),
+        counted_reserved: usage.counted.clone(),
         tasks: u32::try_from(usage.tasks.len()).unwrap_or(u32::MAX),
         ..node.clone().into()
     }

@@ -7,8 +7,8 @@ use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::is_older;
 use dray_proto::convert::overrides_from_wire;
 use dray_proto::v1 as wire;
-use scheduler_core::place::{Move, Wish, check_move};
-use scheduler_core::{Refusal, State};
+use scheduler_core::Refusal;
+use scheduler_core::place::{Move, Room, Wish, check_move_within};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Status;
@@ -37,7 +37,10 @@ impl Api {
         let target = target.map(|target| parsed(target, "target")).transpose()?;
         let overrides = overrides_from_wire(request.policy.unwrap_or_default(), "policy.")?;
         let wish = Wish { task: &task, target: target.as_ref(), overrides: &overrides };
-        match self.read(|state| question(state, wish)).await? {
+        // As in `migrate`, usage helps to choose a target, and doesn't overrule a user's.
+        let loads =
+            if target.is_none() { crate::usage::loads(&self.cluster).await } else { Default::default() };
+        match self.read(|state| question(&Room::with_loads(state, &loads), wish)).await? {
             Ok(question) => Ok(self.ask_source(question).await),
             Err(refusal @ (Refusal::UnknownTask { .. } | Refusal::Invalid { .. })) => {
                 Err(of_refusal(refusal))
@@ -79,8 +82,8 @@ impl Api {
     }
 }
 
-fn question(state: &State, wish: Wish<'_>) -> Result<Question, Refusal> {
-    let way = check_move(state, wish)?;
+fn question(room: &Room<'_>, wish: Wish<'_>) -> Result<Question, Refusal> {
+    let (state, way) = (room.state(), check_move_within(room, wish)?);
     let address = |name| {
         let node = state.node(name).map(|node| node.about.peer_address);
         node.ok_or_else(|| Refusal::UnknownNode { node: name.clone() })

@@ -2,13 +2,13 @@
 //! node; when either side goes, the other's stream is dropped, which ends it.
 
 use super::error::{missing, of_refusal, parsed};
-use super::select::Selector;
 use super::stream::{Boxed, joined};
 use super::watch::Watched;
 use super::workloads::labels_of;
 use super::{Api, WriteOptions, gone};
 use crate::clock::now_ms;
 use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::selector::Selector;
 use dray_model::spec::{Container, Labels};
 use dray_model::task::Motion;
 use dray_model::{MigrationPhase, Task, TaskPhase, Workload};
@@ -43,7 +43,7 @@ impl Tasks for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListTasksResponse>, Status> {
-        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let labels = |task: &Task| labels_of(state, &task.id.workload);
             let selected = state.tasks().values().filter(|task| selector.selects(&labels(task)));

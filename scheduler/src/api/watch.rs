@@ -8,10 +8,11 @@
 //! What is special to a kind of objects stands in the file of that kind, which implements [`Watched`].
 
 use super::Api;
-use super::select::Selector;
+use super::error::parsed;
 use super::stream::Boxed;
 use crate::raft::host::Handle;
 use crate::raft::ring::Compacted;
+use dray_model::selector::Selector;
 use dray_model::spec::Labels;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
@@ -74,7 +75,7 @@ impl Api {
         watched: W,
         request: wire::WatchRequest,
     ) -> Result<Response<Boxed<wire::WatchResponse>>, Status> {
-        let selector = Selector::parse(&request.label_selector)?;
+        let selector = parsed::<Selector>(&request.label_selector, "label_selector")?;
         self.cluster.settle().await?;
         let (queue, responses) = mpsc::channel(QUEUE);
         let resumed = request.after_index > 0;

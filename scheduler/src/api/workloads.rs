@@ -1,13 +1,13 @@
 //! The service `Workloads`.
 
 use super::error::parsed;
-use super::select::Selector;
 use super::stream::Boxed;
 use super::watch::Watched;
 use super::{Api, WriteOptions, gone, rehearse};
 use dray_model::ids::WorkloadName;
 use dray_model::schedule::Schedule;
 use dray_model::secret::SecretId;
+use dray_model::selector::Selector;
 use dray_model::spec::Labels;
 use dray_model::{Task, TaskPhase, Workload};
 use dray_proto::convert::checked_workload;
@@ -74,7 +74,7 @@ impl Workloads for Api {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListWorkloadsResponse>, Status> {
-        let selector = Selector::parse(&request.get_ref().label_selector)?;
+        let selector = parsed::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let selected = state.workloads().values().filter(|w| selector.selects(&w.labels));
             let workloads = selected.map(|workload| render_workload(state, workload)).collect();

@@ -9,7 +9,7 @@ use crate::raft::host::{Applied, NotServed};
 use crate::transfers::Transfers;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
-use dray_proto::convert::Invalid;
+use dray_proto::convert::{Invalid, histories_to_wire, report_from_wire};
 use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use futures::future::BoxFuture;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tonic::{Status, Streaming};
-use wire::agent_message::Message::{Heartbeat, Hello, Progress, Report};
+use wire::agent_message::Message::{Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 
 type Answer = Result<wire::SchedulerMessage, Status>;
@@ -139,8 +139,32 @@ impl Attached {
                 }
             }
             Some(Progress(progress)) => self.note_progress(progress),
+            Some(Usage(report)) => {
+                self.note_usage(&report);
+                Ok(())
+            }
             Some(Hello(_)) => Err(Invalid::field("hello", "must come only once").into()),
             None => Err(Invalid::field("message", "is missing").into()),
+        }
+    }
+
+    /// Records what the node uses, and hands it the histories of tasks that have migrated there.
+    fn note_usage(&self, report: &wire::UsageReport) {
+        let handle = self.cluster.handle();
+        let (own, now_ms) = handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
+        // Far more entries than the node has tasks would only cost memory and time.
+        let entries = report.tasks.len().max(report.histories.as_ref().map_or(0, |all| all.tasks.len()));
+        if entries > 2 * own + 1000 {
+            return;
+        }
+        let report = report_from_wire(report, now_ms);
+        let arrived = self.cluster.with_metrics(|state, metrics, now_ms| {
+            state.node(&self.name).map(|node| metrics.record(state, node, report, now_ms))
+        });
+        if let Some(arrived) = arrived.filter(|arrived| !arrived.tasks.is_empty()) {
+            // Without them, only the next leader would know less of these tasks' past.
+            let message = Some(Message::Histories(histories_to_wire(&arrived)));
+            let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message }));
         }
     }
 

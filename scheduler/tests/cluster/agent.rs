@@ -115,7 +115,7 @@ impl FakeAgent {
             match self.next().await? {
                 Heard::HeartbeatAck(ack) if ack.sequence >= sequence => return Ok(()),
                 Heard::Diff(diff) => self.assignment.apply(AssignmentDiff::try_from(diff).unwrap()).unwrap(),
-                Heard::HeartbeatAck(_) | Heard::Welcome(_) | Heard::Full(_) => {}
+                Heard::HeartbeatAck(_) | Heard::Welcome(_) | Heard::Full(_) | Heard::Histories(_) => {}
             }
         }
     }

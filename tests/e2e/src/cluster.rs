@@ -54,7 +54,32 @@ pub struct Cluster {
 /// # Errors
 /// The body's, or what is not as it should be.
 pub fn with(name: &str, size: Size, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
-    run(name, size, None, body)
+    run(name, size, Hardware::default(), body)
+}
+
+/// As [`with`], and the tasks of each node are limited to so much CPU and memory, written as in a manifest.
+///
+/// # Errors
+/// As for [`with`].
+pub fn with_limits(
+    name: &str,
+    size: Size,
+    (cpu, memory): (&str, &str),
+    body: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
+    run(
+        name,
+        size,
+        Hardware { flags: &["--node-cpu", cpu, "--node-memory", memory], ..Hardware::default() },
+        body,
+    )
+}
+
+/// How the nodes differ from those of a plain `local up`.
+#[derive(Debug, Clone, Copy, Default)]
+struct Hardware<'a> {
+    disk_mib: Option<u64>,
+    flags: &'a [&'a str],
 }
 
 /// As [`with`], and each node has a disk of its own, so large.
@@ -67,18 +92,18 @@ pub fn with_disks(
     disk_mib: u64,
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    run(name, size, Some(disk_mib), body)
+    run(name, size, Hardware { disk_mib: Some(disk_mib), ..Hardware::default() }, body)
 }
 
 fn run(
     name: &str,
     size: Size,
-    disk_mib: Option<u64>,
+    hardware: Hardware<'_>,
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
     let lock = lock(name)?;
     let before = Machine::look();
-    let mut cluster = Cluster::start(name, size, disk_mib, lock)?;
+    let mut cluster = Cluster::start(name, size, hardware, lock)?;
     let result = body(&mut cluster).and_then(|()| cluster.audit().context("after the test"));
     if let Err(error) = &result {
         // First: a report may be cut short.
@@ -129,7 +154,7 @@ pub fn built_programs() -> Result<PathBuf> {
 
 impl Cluster {
     /// Starts one in a directory of its own, and waits until all its nodes are ready.
-    fn start(name: &str, size: Size, disk_mib: Option<u64>, lock: File) -> Result<Cluster> {
+    fn start(name: &str, size: Size, hardware: Hardware<'_>, lock: File) -> Result<Cluster> {
         // All names follow from the path without links.
         let dir = home().canonicalize()?.join(name);
         let layout = Layout { dir, schedulers: size.schedulers, nodes: size.nodes };
@@ -145,10 +170,12 @@ impl Cluster {
         // Left by a run that was killed.
         cluster.down()?;
         std::fs::create_dir_all(failpoints)?;
-        if let Some(mib) = disk_mib {
+        if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
         }
-        cluster.up().inspect_err(|_| cluster.tell_story())?;
+        cluster.up_with(hardware.flags).inspect_err(|_| cluster.tell_story())?;
+        // Most tests decide themselves where tasks run.
+        cluster.ctl(&["balancer", "--mode", "off"])?;
         cluster.marks = Marks::of(&cluster)?;
         cluster.baseline = Baseline::of(&cluster)?;
         Ok(cluster)
@@ -159,9 +186,16 @@ impl Cluster {
     /// # Errors
     /// When a process doesn't start or a node doesn't get ready.
     pub fn up(&self) -> Result<()> {
+        self.up_with(&[])
+    }
+
+    fn up_with(&self, flags: &[&str]) -> Result<()> {
         let Layout { schedulers, nodes, .. } = self.layout;
         let numbers = [schedulers.to_string(), nodes.to_string()];
-        self.ctl(&["local", "up", "--isolated", "--schedulers", &numbers[0], "--nodes", &numbers[1]])?;
+        self.ctl(
+            &[&["local", "up", "--isolated", "--schedulers", &numbers[0], "--nodes", &numbers[1]], flags]
+                .concat(),
+        )?;
         wait::settled("all nodes to be ready", SOON, || {
             let ready = self.nodes()?.iter().filter(|node| node.liveness == "ready").count();
             ensure!(ready == usize::from(nodes), "{ready} of {nodes} nodes are ready");

@@ -83,6 +83,8 @@ pub struct Migration {
     pub target: String,
     /// `reserved` to `cleaned`, or `aborted`.
     pub phase: String,
+    /// What it is for.
+    pub reason: String,
     /// Why it was aborted.
     #[serde(default)]
     pub failure: String,

@@ -73,16 +73,16 @@ impl Accidents {
         self.may_lose_writes
     }
 
-    /// Checks that every container is still there.
+    /// Checks that every container still runs, on whichever node.
     ///
     /// # Errors
     /// One was stopped or replaced.
     pub fn check(&self, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
         for (node, instance, life) in self.containers.iter().flatten() {
-            let container = nodes.get(node).and_then(|node| node.kernel.containers.get(instance));
-            // A scheduled checkpoint may freeze it for a moment.
-            let is_alive = |state| matches!(state, Run::Running | Run::Frozen);
-            if !container.is_some_and(|container| container.life == *life && is_alive(container.state)) {
+            // A scheduled checkpoint may freeze it for a moment, and the balancer may migrate it.
+            let is_alive = |state| matches!(state, Run::Running | Run::Frozen | Run::Held);
+            let mut containers = nodes.values().flat_map(|node| node.kernel.containers.values());
+            if !containers.any(|container| container.life == *life && is_alive(container.state)) {
                 return Err(Broken::StoppedByAccident { instance: instance.clone(), node: *node });
             }
         }

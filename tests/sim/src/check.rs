@@ -209,6 +209,8 @@ pub struct Checker {
     pub forced: u64,
     /// How many of them were copied while they ran.
     pub copied: u64,
+    /// Migrations that the balancer has started, and that were committed.
+    pub balanced: u64,
     /// How often memory was fetched by a task that ran at its target.
     pub fetched: u64,
     /// How often a task went on from a checkpoint.
@@ -417,6 +419,8 @@ impl Checker {
     fn count(&mut self, migration: &Migration) {
         let copied = migration.history.iter().any(|time| time.phase == MigrationPhase::PreCopy);
         self.committed += 1;
+        self.balanced +=
+            u64::from(["CPU:", "spread:", "capacity:"].iter().any(|why| migration.reason.starts_with(why)));
         self.grouped += u64::from(migration.group.is_some());
         self.forced += u64::from(migration.forced);
         self.copied += u64::from(copied);

@@ -21,6 +21,7 @@ pub mod dice;
 pub mod fabric;
 pub mod faults;
 pub mod kernel;
+pub mod load;
 pub mod node;
 pub mod points;
 pub mod replicas;

@@ -538,7 +538,7 @@ fn number_of_address(address: &SocketAddr) -> Option<u64> {
 /// How a container ends: those of a job have done their work by then.
 fn exit(id: &InstanceId, at_ms: u64) -> Exit {
     let code = if id.task.workload.as_str() == JOB { 0 } else { 137 };
-    Exit { code, signal: 0, oom_killed: false, at_ms }
+    Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms }
 }
 
 fn exited(id: &InstanceId, at_ms: u64) -> Event {

@@ -191,7 +191,8 @@ impl User {
                 Op::AbortMigration { id, failure: "cancelled by the user".into() }
             }
             13 => {
-                let chosen = vec![(some_task(fabric.dice.range(0..4)), node)];
+                let (task, reason) = (some_task(fabric.dice.range(0..4)), "rebalance".into());
+                let chosen = vec![scheduler_core::command::PlannedMigration { task, target: node, reason }];
                 Op::Rebalance { moves_max: 1, chosen }
             }
             14..18 => self.checkpoint(fabric),

@@ -54,6 +54,8 @@ pub struct Figures {
     pub committed: u64,
     /// Migrations that were aborted.
     pub aborted: u64,
+    /// Migrations that the balancer has started, and that were committed.
+    pub balanced: u64,
     /// Migrations of groups that were committed.
     pub grouped: u64,
     /// Migrations that were committed after they were forced.
@@ -86,6 +88,7 @@ impl Figures {
             writes: self.writes + other.writes,
             committed: self.committed + other.committed,
             aborted: self.aborted + other.aborted,
+            balanced: self.balanced + other.balanced,
             grouped: self.grouped + other.grouped,
             forced: self.forced + other.forced,
             copied: self.copied + other.copied,
@@ -156,6 +159,7 @@ impl World {
             writes: self.user.acknowledged,
             committed: self.check.committed,
             aborted: self.check.aborted,
+            balanced: self.check.balanced,
             grouped: self.check.grouped,
             forced: self.check.forced,
             copied: self.check.copied,

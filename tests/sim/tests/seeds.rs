@@ -40,7 +40,7 @@ fn unbroken(seeds: Range<u64>) -> Figures {
 fn eventful(total: &Figures) {
     assert!(total.committed > 100 && total.aborted > 300 && total.writes > 6_000, "{total:?}");
     assert!(total.copied > 100 && total.grouped > 5 && total.fetched > 20 && total.refrozen > 8, "{total:?}");
-    assert!(total.restored > 40, "{total:?}");
+    assert!(total.restored > 40 && total.balanced > 10, "{total:?}");
     let accidents = total.accidents;
     assert!(accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10, "{total:?}");
     assert!(total.failovers > 0 && total.volume_moves > 0, "{total:?}");

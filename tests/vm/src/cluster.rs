@@ -114,7 +114,10 @@ impl Cluster {
         // The last scheduler may still be starting.
         self.machines[0]
             .guest()
-            .run("until clusterctl cluster bootstrap; do sleep 1; done", PATIENT)
+            .run(
+                "until clusterctl cluster bootstrap; do sleep 1; done; clusterctl balancer --mode off",
+                PATIENT,
+            )
             .map(drop)
     }
 

@@ -33,6 +33,8 @@ Examples:
   clusterctl local up                              start 3 schedulers and 3 nodes
   clusterctl local up --schedulers 1 --nodes 2
   clusterctl local up --nodes 5                    add nodes to a cluster that has fewer
+  clusterctl local up --node-cpu 0.5 --node-memory 512Mi
+                                                   small nodes, on which contention is real
   clusterctl local up --label node-1:disk=ssd --timing tick_ms=20
   clusterctl local up --dir /tmp/second            start a second cluster beside the first
   clusterctl local up --nodes 1 --hollow 1000      try how large a cluster the schedulers carry
@@ -71,6 +73,9 @@ enum Command {
     /// Start a cluster, start it again, or add nodes to it
     #[command(after_help = UP_EXAMPLES)]
     Up(UpArgs),
+    /// Add a node like the others to the cluster
+    #[command(after_help = "Examples:\n  clusterctl local add-node")]
+    AddNode,
     /// Stop the cluster, and remove everything that it has made
     #[command(after_help = DOWN_EXAMPLES)]
     Down {
@@ -138,12 +143,12 @@ struct UpArgs {
     /// How many hollow nodes to add. Schedulers treat a hollow node like any other, but it runs nothing. Workloads for hollow nodes use any image that you have imported
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=20_000))]
     hollow: Option<u32>,
-    /// How much processor time each node offers; 2000m if not given
+    /// The CPU that the tasks of each node are limited to together; 2 if not given
     #[arg(long, value_name = "QUANTITY")]
-    cpu: Option<String>,
-    /// How much memory each node offers; 4Gi if not given
+    node_cpu: Option<dray_model::CpuMillis>,
+    /// The memory that the tasks of each node are limited to together; 4Gi if not given
     #[arg(long, value_name = "QUANTITY")]
-    memory: Option<String>,
+    node_memory: Option<dray_model::MemoryBytes>,
     /// Label for one node; may be given several times
     #[arg(long, value_name = "NODE:KEY=VALUE", value_parser = parse_label)]
     label: Vec<(u8, String, String)>,
@@ -165,7 +170,13 @@ pub(crate) async fn run(args: &Args, out: &mut Out) -> Result<ExitCode> {
         require_root()?;
     }
     match &args.command {
-        Command::Up(up) => bring_up(dir, up, out).await?,
+        Command::Up(up) => bring_up(dir, &up.wish(), up.wait, out).await?,
+        Command::AddNode => {
+            let nodes = existing(dir)?.layout().nodes;
+            ensure!(nodes < MAX_NODES, "a local cluster has at most {MAX_NODES} nodes");
+            bring_up(dir, &Wish { nodes: Some(nodes + 1), ..Wish::default() }, Duration::from_secs(60), out)
+                .await?;
+        }
         Command::Down { keep_data } => take_down(dir, *keep_data, out)?,
         Command::Status { output } => return status::run(&existing(dir)?, *output, out).await,
         Command::Kill { name, signal } => {
@@ -193,19 +204,22 @@ pub(crate) async fn run(args: &Args, out: &mut Out) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn bring_up(dir: &Path, args: &UpArgs, out: &mut Out) -> Result<()> {
+async fn bring_up(dir: &Path, wish: &Wish, timeout: Duration, out: &mut Out) -> Result<()> {
     let start = Instant::now();
     let programs = Programs::beside_this_one()?;
-    if !args.label.is_empty() && Cluster::open(dir)?.is_some() {
+    if wish.labels.is_some() && Cluster::open(dir)?.is_some() {
         out.warning(
             "--label counts from an agent's next start on; `clusterctl label node` changes a label at once",
         );
     }
+    if (wish.cpu.is_some() || wish.memory.is_some()) && Cluster::open(dir)?.is_some() {
+        out.warning("--node-cpu and --node-memory count from an agent's next start on");
+    }
     let mut waiting = Waiting::new(out);
     let mut say = |text| waiting.say(out, text);
     let up = async {
-        let cluster = Cluster::up(dir, &args.wish(), &programs, &mut say).await?;
-        cluster.until_ready(args.wait, &mut say).await.map(|()| cluster)
+        let cluster = Cluster::up(dir, wish, &programs, &mut say).await?;
+        cluster.until_ready(timeout, &mut say).await.map(|()| cluster)
     };
     let cluster =
         up.await.context("the cluster did not come up (`clusterctl local down` removes what was made)")?;
@@ -265,8 +279,8 @@ impl UpArgs {
             hollow: self.hollow,
             timing: (!self.timing.is_empty()).then(|| self.timing.clone()),
             labels: given(&self.label),
-            cpu: self.cpu.clone(),
-            memory: self.memory.clone(),
+            cpu: self.node_cpu.map(String::from),
+            memory: self.node_memory.map(String::from),
             isolated: Some(self.isolated),
         }
     }

@@ -37,6 +37,7 @@ items:
       downtimeBudget: 100ms
       timeout: 10m
       onTimeout: cancel
+      automatic: true
     update:
       order: stopFirst
       atOnce: 1
@@ -153,7 +154,7 @@ items:
     memoryBytes: 4294967296
     pids: 32768
     diskBytes: 107374182400
-  used:
+  reserved:
     cpuMillis: 250
     memoryBytes: 67108864
     pids: 100
@@ -372,6 +373,7 @@ items:
         downtimeBudget: 100ms
         timeout: 10m
         onTimeout: cancel
+        automatic: true
       update:
         order: stopFirst
         atOnce: 1
@@ -439,6 +441,7 @@ items:
         downtimeBudget: 100ms
         timeout: 10m
         onTimeout: cancel
+        automatic: true
       update:
         order: stopFirst
         atOnce: 1
@@ -494,6 +497,7 @@ items:
         downtimeBudget: 100ms
         timeout: 10m
         onTimeout: cancel
+        automatic: true
       update:
         order: stopFirst
         atOnce: 1

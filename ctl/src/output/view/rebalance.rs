@@ -4,22 +4,39 @@ use crate::object::MigrationView;
 use dray_proto::v1 as wire;
 use serde::Serialize;
 
-/// What `rebalance` does: the migrations, the most useful first, and how full the nodes are before and after them.
+/// What `rebalance` does: the migrations, the most useful first, and the load of the nodes before and after them.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RebalanceView<'a> {
-    migrations: Vec<MigrationView<'a>>,
+    migrations: Vec<PlannedView<'a>>,
     nodes: Vec<LoadView<'a>>,
     blocked: Vec<BlockedView<'a>>,
 }
 
-/// How full a node is, in thousandths of its scarcest resource.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
+struct PlannedView<'a> {
+    #[serde(flatten)]
+    migration: MigrationView<'a>,
+    expected_freeze_ms: Option<u64>,
+}
+
+/// A node without recent usage has only a name.
+#[derive(Serialize)]
 struct LoadView<'a> {
     name: &'a str,
-    before_permille: u64,
-    after_permille: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    before: Option<SharesView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    after: Option<SharesView>,
+}
+
+/// In thousandths of a node's capacity.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SharesView {
+    cpu_permille: u64,
+    memory_permille: u64,
 }
 
 #[derive(Serialize)]
@@ -31,14 +48,20 @@ struct BlockedView<'a> {
 impl<'a> RebalanceView<'a> {
     /// Shows the answer to a request to rebalance.
     pub(crate) fn of(plan: &'a wire::RebalanceResponse) -> RebalanceView<'a> {
+        let shares =
+            |wire::LoadShares { cpu_permille, memory_permille }| SharesView { cpu_permille, memory_permille };
         let nodes = plan.loads.iter().map(|load| LoadView {
             name: &load.node,
-            before_permille: load.before_permille,
-            after_permille: load.after_permille,
+            before: load.before.map(shares),
+            after: load.after.map(shares),
         });
+        let planned = |migration: &'a wire::Migration| PlannedView {
+            migration: migration.into(),
+            expected_freeze_ms: plan.plans.get(&migration.task).map(|planned| planned.expected_freeze_ms),
+        };
         let blocked = plan.blocked.iter().map(|b| BlockedView { task: &b.task, reason: &b.reason });
         RebalanceView {
-            migrations: plan.migrations.iter().map(Into::into).collect(),
+            migrations: plan.migrations.iter().map(planned).collect(),
             nodes: nodes.collect(),
             blocked: blocked.collect(),
         }

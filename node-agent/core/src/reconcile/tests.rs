@@ -100,7 +100,7 @@ fn send_failed(message: &str, frozen: bool) -> Event {
 }
 
 fn exit(code: i32) -> Event {
-    let exit = Exit { code, signal: 0, oom_killed: false, at_ms: 0 };
+    let exit = Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
     Event::Exited { exit, stable: false, reason: None }
 }
 

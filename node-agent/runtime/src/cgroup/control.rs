@@ -276,7 +276,7 @@ fn is_frozen(freezer: &Hierarchy) -> Result<bool, CgroupError> {
 }
 
 /// Writes a control file; `false` if there is none (or its cgroup is gone).
-fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupError> {
+pub(super) fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupError> {
     match fs::write(path, value) {
         Ok(()) => Ok(true),
         Err(cause) if is_gone(&cause) => Ok(false),

@@ -7,6 +7,7 @@ use cgroups_rs::MaxValue;
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 use serde::{Deserialize, Serialize};
 
+use super::control::{read_existing, write_existing};
 use super::{Cgroup, CgroupError, Controller, Hierarchy, Version};
 use crate::spec::PIDS;
 
@@ -139,14 +140,30 @@ impl Cgroup {
         pids.pids().set_pid_max(most).map_err(pids.failed())
     }
 
-    /// Limits all cgroups below this one together. Their use of swap stays as it is.
+    /// Limits all cgroups below this one together. Their use of swap stays as it is. Safe to repeat.
     ///
     /// # Errors
-    /// As [`Cgroup::apply_limits`].
+    /// As [`Cgroup::apply_limits`], and when they use more memory than the limit: on v2, setting it would kill.
     pub fn limit_together(&self, memory_bytes: u64, pids: u64) -> Result<(), CgroupError> {
         self.apply_limits(&Limits { pids: Some(pids), ..Limits::default() })?;
         let memory = self.needed(Controller::Memory)?;
+        if let Some(used) = memory.anonymous_bytes().filter(|used| *used > memory_bytes) {
+            return Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: memory_bytes >> 20 });
+        }
         memory.memory().set_limit(signed(memory_bytes)).map_err(memory.failed())
+    }
+
+    /// Puts the container into the idle scheduling class, or gives it its weight back; the kernel forgets that meanwhile. An idle
+    /// container yields at once to its siblings, and its CPUs count as free for whoever wakes up. Does nothing before Linux 5.15.
+    ///
+    /// # Errors
+    /// When a control file can't be used.
+    pub fn set_cpu_idle(&self, is_idle: bool, shares: Option<u64>) -> Result<(), CgroupError> {
+        let (file, wanted) =
+            (self.needed(Controller::Cpu)?.dir.join("cpu.idle"), if is_idle { "1" } else { "0" });
+        let present = read_existing(&file)?;
+        let changes = !present.is_empty() && present.trim() != wanted && write_existing(&file, wanted)?;
+        shares.filter(|_| changes && !is_idle).map_or(Ok(()), |shares| self.set_cpu_shares(shares))
     }
 
     /// The CPU quota in force.

@@ -23,6 +23,8 @@ pub struct Usage {
     pub memory_bytes: u64,
     /// Memory that can't be reclaimed at once: what is charged without inactive page cache. Bytes.
     pub working_set_bytes: u64,
+    /// Memory that the kernel can only free by killing: what is charged without any page cache. Bytes.
+    pub unreclaimable_bytes: u64,
     /// Processes and threads.
     pub pids: u64,
     /// Processes the kernel killed because the memory limit was reached.
@@ -70,7 +72,8 @@ impl Cgroup {
             usage.cpu_us = cpu_us(hierarchy)?;
         }
         if let Some(hierarchy) = self.hierarchy(Controller::Memory) {
-            (usage.memory_bytes, usage.working_set_bytes) = memory_bytes(hierarchy)?;
+            [usage.memory_bytes, usage.working_set_bytes, usage.unreclaimable_bytes] =
+                memory_bytes(hierarchy)?;
         }
         if let Some(hierarchy) = self.hierarchy(Controller::Pids) {
             usage.pids = number(&hierarchy.dir, "pids.current")?;
@@ -92,6 +95,26 @@ impl Cgroup {
             Version::V2 => "memory.events",
         };
         keyed(&hierarchy.dir, file, "oom_kill")
+    }
+
+    /// Whether the container has come up against its own memory limit. If not, an OOM kill was for the node's.
+    ///
+    /// # Errors
+    /// When a file exists and can't be read.
+    pub fn has_reached_memory_limit(&self) -> Result<bool, CgroupError> {
+        /// The kernel charges in batches, and gives up on an allocation that is larger than what is left.
+        const SLACK_BYTES: u64 = 2 << 20;
+        let Some(Hierarchy { version, dir, .. }) = self.hierarchy(Controller::Memory) else {
+            return Ok(false);
+        };
+        Ok(match version {
+            // v1 doesn't count whose limit caused a kill. Its peak includes page cache.
+            Version::V1 => {
+                number(dir, "memory.max_usage_in_bytes")? + SLACK_BYTES
+                    >= number(dir, "memory.limit_in_bytes")?
+            }
+            Version::V2 => keyed(dir, "memory.events", "oom")? > 0,
+        })
     }
 
     /// Reads the pressure files. The v2 tree has them even where v1 has all controllers.
@@ -123,14 +146,16 @@ fn cpu_us(hierarchy: &Hierarchy) -> Result<u64, CgroupError> {
     }
 }
 
-/// Charged, and charged without inactive page cache.
-fn memory_bytes(hierarchy: &Hierarchy) -> Result<(u64, u64), CgroupError> {
-    let (file, key) = match hierarchy.version {
-        Version::V1 => ("memory.usage_in_bytes", "total_inactive_file"),
-        Version::V2 => ("memory.current", "inactive_file"),
+/// Charged; without inactive page cache; without any page cache.
+fn memory_bytes(hierarchy: &Hierarchy) -> Result<[u64; 3], CgroupError> {
+    let (file, prefix) = match hierarchy.version {
+        Version::V1 => ("memory.usage_in_bytes", "total_"),
+        Version::V2 => ("memory.current", ""),
     };
-    let charged = number(&hierarchy.dir, file)?;
-    Ok((charged, charged.saturating_sub(keyed(&hierarchy.dir, "memory.stat", key)?)))
+    let (charged, stat) =
+        (number(&hierarchy.dir, file)?, parsed(&hierarchy.dir, "memory.stat", flat_keyed_to_hashmap)?);
+    let working_set = charged.saturating_sub(value(&stat, &format!("{prefix}inactive_file")));
+    Ok([charged, working_set, working_set.saturating_sub(value(&stat, &format!("{prefix}active_file")))])
 }
 
 /// The sum of all devices; `None` if the controller wasn't handed down to this cgroup.

@@ -121,6 +121,9 @@ fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, H
     // Inherited by the command's process: in the container, but still made of the node's memory.
     set_dumpable(false).map_err(|errno| step("hide from the container")(errno.into()))?;
     let mut bundle = read_bundle(&job.instance_dir).ok_or(HelperError::NotRunning)?;
+    // Inherited, too: a command must not outrank its container before the OOM killer. Lowering the value may not be allowed.
+    let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
+    let _set_or_not_allowed = std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
     bundle.load_secret_env().map_err(step("read the secret variables"))?;
     let init = Process::open(job.init).map_err(step("open the container's init"))?;
     let init = init.ok_or(HelperError::NotRunning)?;

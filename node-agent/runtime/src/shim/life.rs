@@ -54,7 +54,8 @@ impl Shim {
             output.listeners.tell_exit(code);
         }
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
-        let exit = Exit { code, signal, oom, finished_at_ms: now_ms(), error };
+        let node_oom = oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
+        let exit = Exit { code, signal, oom, node_oom, finished_at_ms: now_ms(), error };
         self.state.phase = Phase::Exited;
         self.state.held = None;
         self.state.filling = false;

@@ -52,6 +52,9 @@ pub struct Exit {
     pub signal: Option<i32>,
     /// The kernel killed a process of the container because its memory limit was reached.
     pub oom: bool,
+    /// Whether that was because the node ran out of memory, and not for the container's own limit.
+    #[serde(default)]
+    pub node_oom: bool,
     /// When the container ended, in milliseconds since 1970.
     pub finished_at_ms: u64,
     /// Why the container never ran, or couldn't run on. For people.

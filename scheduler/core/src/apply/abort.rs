@@ -38,7 +38,11 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     }
     // The record first: its reservation is found through the task's revision.
     state.put_migration(migration);
-    state.edit_task(&task, |task| task.migration = None);
+    let now_ms = state.clock_ms();
+    state.edit_task(&task, |task| {
+        task.migration = None;
+        task.migration_record.note_failure(now_ms);
+    });
     state.event(Level::Warning, format!("migration/{id}"), "Aborted", stays);
 }
 

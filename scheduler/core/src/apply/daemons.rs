@@ -1,6 +1,6 @@
 //! Daemons have one task on each node that fits, also on nodes that join later. Each such node has a slot of the workload.
 
-use crate::place::check_selector;
+use crate::place::{check_affinity, check_selector, check_taints};
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::spec::WorkloadKind;
@@ -23,13 +23,20 @@ pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeNam
     if workload.spec.kind != WorkloadKind::Daemon {
         return BTreeMap::new();
     }
-    let selector = &workload.spec.template.node_selector;
-    let fits = |node: &Node| !node.deleting && check_selector(selector, node).is_ok();
+    let template = &workload.spec.template;
+    let fits = |node: &Node| {
+        !node.deleting
+            && check_selector(&template.node_selector, node)
+                .and(check_affinity(&template.affinity, node))
+                .is_ok()
+    };
+    // A taint only keeps new tasks away: a daemon's task can't migrate, and a taint stops nothing.
+    let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
     let mut seats = workload.seats.clone();
     seats.retain(|_, name| state.node(name).is_some_and(fits));
     // Those first that have a task of it: they may have been left out for a while.
     for find in [present_slot, free_slot] {
-        for node in state.nodes().values().filter(|node| fits(node)) {
+        for node in state.nodes().values().filter(admits) {
             if !seats.values().any(|name| *name == node.name)
                 && let Some(slot) = find(state, workload, &seats, &node.name)
             {

@@ -1,9 +1,10 @@
 //! Asking for migrations, giving them their turn, and calling them off.
 
 use super::abort::abort_undecided;
+use crate::command::PlannedMigration;
 use crate::moves::{self, Site, has_turn, may_be_forced};
 use crate::outcome::Reply;
-use crate::place::{Aim, Move, Wish, check_move, check_moves};
+use crate::place::{Aim, Move, Room, Wish, check_move, check_moves};
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level;
@@ -29,7 +30,7 @@ pub(super) fn create(
     }
     let mut group = None;
     let mut ids = Vec::new();
-    for (task, way) in check_moves(state, tasks, overrides, aim)? {
+    for (task, way) in check_moves(Room::new(state), tasks, overrides, aim)? {
         let id = state.next_migration();
         if tasks.len() > 1 {
             // Named after its first member, so that no name comes twice.
@@ -41,16 +42,26 @@ pub(super) fn create(
     Ok(Reply::Migrations { ids })
 }
 
-/// Asks for moves that make the nodes evenly full. What can't move any more stays.
-pub(super) fn rebalance(state: &mut State, moves: &[(TaskId, NodeName)]) -> Result<Reply, Refusal> {
+/// Requests the migrations of a balancing plan. What can't migrate any more stays.
+pub(super) fn rebalance(
+    state: &mut State,
+    plan: &[PlannedMigration],
+    is_automatic: bool,
+) -> Result<Reply, Refusal> {
+    if is_automatic && !state.balancer().mode.migrates() {
+        return Err(Refusal::Overtaken { what: "the balancer is on".into() });
+    }
     let overrides = MigrationOverrides::default();
     let mut ids = Vec::new();
-    for (task, target) in moves {
+    for PlannedMigration { task, target, reason } in plan {
         if let Ok(way) = check_move(state, Wish { task, target: Some(target), overrides: &overrides }) {
             let id = state.next_migration();
-            request(state, (id, None), task, way, "rebalance")?;
+            request(state, (id, None), task, way, reason)?;
             ids.push(id);
         }
+    }
+    if is_automatic && ids.is_empty() {
+        return Err(Refusal::Overtaken { what: "the planned migrations are possible".into() });
     }
     Ok(Reply::Migrations { ids })
 }
@@ -83,7 +94,11 @@ fn request(
         figures: Figures::default(),
         deadline_ms: None,
     });
-    state.edit_task(task, |task| task.migration = Some(id));
+    let now_ms = state.clock_ms();
+    state.edit_task(task, |task| {
+        task.migration = Some(id);
+        task.migration_record.note_request(now_ms);
+    });
     state.event(Level::Info, format!("migration/{id}"), "Requested", message);
     Ok(())
 }

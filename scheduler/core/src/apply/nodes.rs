@@ -6,7 +6,6 @@ use super::copies::require_fresh_snapshot;
 use super::daemons;
 use super::levels::seat_first;
 use crate::outcome::{Blocked, Reply};
-use crate::place::{Room, check_leaves, idle_volumes_to_drain, to_drain};
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::State;
@@ -15,6 +14,7 @@ use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::{About, LabelChanges};
 use dray_model::validate::Violation;
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
+use std::collections::BTreeSet;
 
 /// An agent began a session. What the node owned, it still owns: a node that
 /// was lost in between finds its tasks as they are, or given to others.
@@ -88,6 +88,7 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
         disk_pressure: false,
         left_by_drain: None,
         relabelled: LabelChanges::new(),
+        taints: BTreeSet::new(),
     });
     end_tasks_of_predecessor(state, name);
     seat_first(state, name);
@@ -215,6 +216,29 @@ pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) 
     Ok(Reply::Done)
 }
 
+pub(super) fn taint(
+    state: &mut State,
+    name: &NodeName,
+    add: &BTreeSet<String>,
+    remove: &BTreeSet<String>,
+) -> Result<Reply, Refusal> {
+    let node = existing(state, name)?;
+    let taints = &(&node.taints - remove) | add;
+    if taints != node.taints {
+        let all = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        note(
+            state,
+            Severity::Info,
+            name,
+            "Tainted",
+            format!("taints: {}", if all.is_empty() { "none" } else { &all }),
+        );
+        state.put_node(Node { taints, ..node });
+        daemons::seat_all(state);
+    }
+    Ok(Reply::Done)
+}
+
 /// What users have said of a label counts instead of what the agent says.
 fn relabel(node: &mut Node) {
     for (key, value) in &node.relabelled {
@@ -249,8 +273,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refu
     Ok(Reply::Done)
 }
 
-/// Marks the node; the planner moves its tasks. Answers what it will move
-/// and what it can't, as things are now.
+/// Marks the node; the planner moves its tasks. [`crate::place::plan_drain`] tells how that will go.
 pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !node.draining {
@@ -266,23 +289,7 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
             state.put_volume(require_fresh_snapshot(state, volume));
         }
     }
-    let (mut moving, mut blocked) = (Vec::new(), Vec::new());
-    let mut room = Room::new(state);
-    for task in to_drain(state, name) {
-        match check_leaves(&mut room, task) {
-            Ok(()) => moving.push(task.id.clone()),
-            Err(refusal) => blocked.push(Blocked { task: task.id.clone(), reason: refusal.to_string() }),
-        }
-    }
-    for (slot, blocker) in idle_volumes_to_drain(state, name) {
-        match blocker {
-            None => moving.push(slot),
-            Some(reason) => blocked.push(Blocked { task: slot, reason }),
-        }
-    }
-    // A slot may have left volumes behind.
-    moving.dedup();
-    Ok(Reply::Drain { moving, blocked })
+    Ok(Reply::Done)
 }
 
 /// Records whether a node's disk is nearly full.

@@ -281,7 +281,10 @@ fn set_free(state: &mut State, migration: &Migration) {
     let concerned = state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
     let over = state.migration(migration.id).is_some_and(|m| m.phase >= MigrationPhase::Resumed);
     if concerned && over {
-        state.edit_task(&migration.task, |task| task.migration = None);
+        state.edit_task(&migration.task, |task| {
+            task.migration = None;
+            task.migration_record.note_success(migration.figures.freeze_us / 1000);
+        });
     }
 }
 

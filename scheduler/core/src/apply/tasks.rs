@@ -7,7 +7,7 @@ use super::report::{end_all, void_targets};
 use super::volumes;
 use crate::checkpoints::{Start, start};
 use crate::outcome::Reply;
-use crate::place::{Needs, feasible};
+use crate::place::{Constraints, Needs, Room, When};
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level;
@@ -57,6 +57,7 @@ pub(super) fn put_new(
         restore,
         suspended: None,
         paused: false,
+        migration_record: Default::default(),
     });
 }
 
@@ -72,7 +73,8 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
     let start = start(state, &task, workload);
     let needs = Needs::to_start(state, id, &workload.spec, &start);
     let unfit = |obstacle| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), obstacle };
-    feasible(state, &needs, target).map_err(unfit)?;
+    let room = Room::new(state);
+    Constraints::new(&room, name, needs).check(&room, target, When::Now).map_err(unfit)?;
 
     let restore = match &start {
         Start::From(checkpoint) => Some(checkpoint.name.clone()),

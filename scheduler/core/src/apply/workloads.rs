@@ -10,7 +10,7 @@ use super::secrets;
 use super::updates::put_revision;
 use super::volumes;
 use crate::outcome::{Reply, WorkloadChange};
-use crate::place::{Needs, check_room, shortage};
+use crate::place::{Needs, check_room, rule_warnings, shortage};
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level;
@@ -32,6 +32,7 @@ pub(super) fn apply(
 ) -> Result<Reply, Refusal> {
     check_fields(name, labels, spec)?;
     let old = state.workload(name).cloned();
+    let spec = &with_autoscaled_replicas(spec, old.as_ref());
     // Whoever brings back what was deleted overwrites nothing.
     let etag = etag.filter(|_| old.is_some());
     check_etag(name, old.as_ref(), etag)?;
@@ -47,6 +48,16 @@ pub(super) fn apply(
         return Ok(Reply::Workload { change: WorkloadChange::Unchanged, previous: None, warnings });
     }
     update(state, old, labels.clone(), spec.clone())
+}
+
+/// Applying a manifest doesn't undo autoscaling. Zero replicas turn it off.
+fn with_autoscaled_replicas(spec: &WorkloadSpec, old: Option<&Workload>) -> WorkloadSpec {
+    let present = old.map(|old| old.spec.replicas).filter(|replicas| *replicas > 0);
+    let scaled = spec
+        .autoscaling
+        .filter(|_| spec.replicas > 0)
+        .map(|policy| policy.clamp(present.unwrap_or(spec.replicas)));
+    WorkloadSpec { replicas: scaled.unwrap_or(spec.replicas), ..spec.clone() }
 }
 
 pub(super) fn scale(
@@ -238,8 +249,9 @@ fn overfull(state: &State, name: &WorkloadName) -> Option<String> {
     let is_overfull = |node: &&Node| check_room(state.used(&node.name), node.about.room()).is_err();
     let overfull = nodes.into_iter().filter_map(|node| state.node(node)).filter(is_overfull);
     let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
-    (!names.is_empty())
-        .then(|| format!("{} promised more than there is; `clusterctl rebalance` may help", names.join(", ")))
+    (!names.is_empty()).then(|| {
+        format!("{} promised more than there is; `clusterctl migrate` moves tasks away", names.join(", "))
+    })
 }
 
 /// A service can't become a job: what there is of its tasks and volumes would mean something else.
@@ -274,6 +286,7 @@ fn warnings(
     if grows && new.replicas > 0 {
         warnings.extend(shortage(state, name, new, old.is_some_and(is_another)));
     }
+    warnings.extend(rule_warnings(state, name, new));
     warnings.extend(volume_warnings(state, name, old, new));
     warnings.extend(secrets::warnings(old, new));
     if old.is_none() {

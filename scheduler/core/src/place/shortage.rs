@@ -1,11 +1,11 @@
 //! Words for a user whose tasks find no room. Nothing is decided here.
 
-use super::{Needs, Tally, Wish, check_move, feasible_with};
+use super::{Needs, Tally, feasible_with};
 use crate::state::State;
-use dray_model::Task;
 use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::node::About;
 use dray_model::resources::Amounts;
-use dray_model::spec::{MigrationOverrides, WorkloadKind, WorkloadSpec};
+use dray_model::spec::{Template, WorkloadKind, WorkloadSpec};
 use std::collections::BTreeMap;
 
 /// Warns if some tasks of a spec will find no node. If the spec `replaces` the present tasks, their room counts as free.
@@ -47,14 +47,56 @@ pub(crate) fn shortage(
     }
 }
 
-/// Names a move that would make room for a task: that of the smallest task which frees enough on the node that has most.
-pub(crate) fn way_to_room(state: &State, needs: &Needs, tally: &Tally) -> Option<String> {
-    let node = state.node(tally.roomiest()?)?;
-    let frees_enough =
-        |task: &&Task| feasible_with(needs, node, state.free(node).plus(state.needs(&task.id))).is_ok();
-    let candidates = state.tasks_on(&node.name).filter(frees_enough);
-    let task = &candidates.min_by_key(|task| state.needs(&task.id).memory_bytes)?.id;
-    let way =
-        check_move(state, Wish { task, target: None, overrides: &MigrationOverrides::default() }).ok()?;
-    Some(format!("`clusterctl migrate {task} --to {}` would make room", way.target))
+/// Warns of rules that mean nothing in this cluster, or can't hold in it.
+pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Vec<String> {
+    let Template { affinity, topology_spread, counted_resources, .. } = &spec.template;
+    let no_node = |has: &dyn Fn(&About) -> bool| !state.nodes().values().any(|node| has(&node.about));
+    let mut warnings = Vec::new();
+    for rule in topology_spread.iter().filter(|rule| no_node(&|about| about.labels.contains_key(&rule.key))) {
+        let key = &rule.key;
+        warnings.push(format!(
+            "topologySpread: no node has the label {key}; set it with `clusterctl label node NODE {key}=a`"
+        ));
+    }
+    for rule in affinity.preferred().filter(|rule| no_node(&|about| rule.selects(&about.labels))) {
+        warnings.push(format!("affinity.nodes: no node matches `{rule}`"));
+    }
+    for (resource, amount) in counted_resources {
+        if no_node(&|about| about.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
+            warnings.push(format!("countedResources: no node offers {amount} {resource} (`[capacity.counted]` in its configuration)"));
+        }
+    }
+    for other in affinity.with.union(&affinity.away_from).filter(|other| *other != name) {
+        let Some(theirs) = state.workload(other).map(|other| &other.spec.template.affinity) else {
+            warnings.push(format!("affinity: there is no workload {other}; the rule applies once there is"));
+            continue;
+        };
+        let mut pairs = [(affinity, other, theirs, name), (theirs, name, affinity, other)].into_iter();
+        if pairs
+            .any(|(one, partner, two, avoided)| one.with.contains(partner) && two.away_from.contains(avoided))
+        {
+            warnings.push(format!(
+                "affinity: one of {name} and {other} has `with` and the other `awayFrom`; both can't hold"
+            ));
+        }
+    }
+    if let Some(policy) = spec.autoscaling.filter(|_| spec.replicas > 0) {
+        let (bounded, target) = (policy.clamp(spec.replicas), policy.target_cpu);
+        if bounded != spec.replicas {
+            warnings.push(format!(
+                "autoscaling: will scale it to {bounded}; change minReplicas or maxReplicas instead"
+            ));
+        }
+        if no_node(&|about| about.capacity.cpu_millis >= target.0) {
+            warnings.push(format!("autoscaling.targetCpu: no node has {target} CPUs; write an amount such as 500m, not a percentage"));
+        }
+    }
+    let nodes = state.nodes().len();
+    if affinity.away_from.contains(name) && spec.replicas as usize > nodes {
+        warnings.push(format!(
+            "affinity.awayFrom: allows one task per node, and there are {nodes} for {} replicas",
+            spec.replicas
+        ));
+    }
+    warnings
 }

@@ -36,17 +36,17 @@ impl Tally {
             (entry.1, entry.2) = (obstacle, node.clone());
         }
     }
-
-    /// The node that has most of what is short.
-    pub(super) fn roomiest(&self) -> Option<&NodeName> {
-        self.kinds.values().find(|(_, obstacle, _)| is_amount(obstacle)).map(|(_, _, node)| node)
-    }
 }
 
 fn is_amount(obstacle: &Obstacle) -> bool {
     matches!(
         obstacle,
-        Obstacle::Cpu { .. } | Obstacle::Memory { .. } | Obstacle::Pids { .. } | Obstacle::Disk { .. }
+        Obstacle::Cpu { .. }
+            | Obstacle::Memory { .. }
+            | Obstacle::Pids { .. }
+            | Obstacle::Disk { .. }
+            | Obstacle::Counted { .. }
+            | Obstacle::MemoryInUse { .. }
     )
 }
 
@@ -73,6 +73,14 @@ fn kind(obstacle: &Obstacle) -> (u8, String) {
         Obstacle::Memory { .. } => (10, String::new()),
         Obstacle::Pids { .. } => (11, String::new()),
         Obstacle::Disk { .. } => (13, String::new()),
+        Obstacle::Silent => (16, String::new()),
+        Obstacle::Selector { selector } => (17, selector.clone()),
+        Obstacle::Taint { taint } => (18, taint.clone()),
+        Obstacle::Affinity { workload } => (19, workload.to_string()),
+        Obstacle::AntiAffinity { workload } => (20, workload.to_string()),
+        Obstacle::Skew { key } => (21, key.clone()),
+        Obstacle::Counted { resource, .. } => (22, resource.clone()),
+        Obstacle::MemoryInUse { .. } => (23, String::new()),
     }
 }
 
@@ -95,9 +103,18 @@ fn item(obstacle: &Obstacle) -> String {
         Obstacle::NotShared { path } => format!("whose {path} may have other files"),
         Obstacle::Foreign { node } => format!("not the task's own ({node})"),
         Obstacle::Elsewhere { volume, node } => format!("without volume {volume}, which is on {node}"),
-        Obstacle::Cpu { .. } | Obstacle::Memory { .. } | Obstacle::Pids { .. } | Obstacle::Disk { .. } => {
-            obstacle.to_string()
-        }
+        Obstacle::Cpu { .. }
+        | Obstacle::Memory { .. }
+        | Obstacle::Pids { .. }
+        | Obstacle::Disk { .. }
+        | Obstacle::Counted { .. }
+        | Obstacle::MemoryInUse { .. } => obstacle.to_string(),
+        Obstacle::Silent => "silent".into(),
+        Obstacle::Selector { selector } => format!("not matching `{selector}`"),
+        Obstacle::Taint { taint } => format!("with the taint {taint}"),
+        Obstacle::Affinity { workload } => format!("without a task of {workload}"),
+        Obstacle::AntiAffinity { workload } => format!("with a task of {workload}"),
+        Obstacle::Skew { key } => format!("in a {key} that has its share"),
     }
 }
 

@@ -45,7 +45,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// The best engine that both ends publish.
-pub(super) fn best_engine(source: &Capabilities, target: &Capabilities) -> Engine {
+pub(crate) fn best_engine(source: &Capabilities, target: &Capabilities) -> Engine {
     source.engines.intersection(&target.engines).max().copied().unwrap_or_default()
 }
 

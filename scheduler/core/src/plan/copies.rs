@@ -3,9 +3,9 @@
 
 use super::{Config, Plan};
 use crate::command::Op;
-use crate::place::Room;
+use crate::place::{Room, When};
 use crate::replication::VolumeGroup;
-use crate::state::{State, disk};
+use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::spec::NodeLossPolicy;
 use dray_model::{Liveness, Node};
@@ -136,7 +136,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
     fn choose(&mut self, group: &VolumeGroup<'a>, is_eligible: impl Fn(&Node) -> bool) -> Option<NodeName> {
         let state = self.state;
         let counts = self.counts.get_or_insert_with(|| count_replicas(state));
-        let has_room = |node: &Node| self.room.free(node).disk_bytes >= group.bytes_needed_on(&node.name);
+        let has_room =
+            |node: &Node| self.room.free(node, When::Now).disk_bytes >= group.bytes_needed_on(&node.name);
         let others = state
             .nodes()
             .values()
@@ -147,7 +148,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
             (!group.suits(node), !has_part, counts.get(&node.name).copied().unwrap_or(0), &node.name)
         })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();
-        self.room.take(&best.name, disk(group.bytes_needed_on(&best.name)));
+        self.room.take_disk(&best.name, group.bytes_needed_on(&best.name));
         Some(best.name.clone())
     }
 }

@@ -7,16 +7,12 @@
 use super::{Config, Plan};
 use crate::command::Op;
 use crate::moves::{DRAIN, failed_since, given_up};
-use crate::outcome::Blocked;
-use crate::place::{
-    Room, Wish, check_leaves, check_move_within, has_nothing_to_carry, idle_volumes_to_drain, to_drain,
-};
+use crate::place::{DrainPlan, Room, Wish, check_move_within, has_nothing_to_carry, plan_drain, to_drain};
 use crate::spares::Spares;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::spec::MigrationOverrides;
 use dray_model::{Desired, Liveness, Migration, MigrationPhase, Node, Task};
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 pub(super) fn plan_moves<'a>(
@@ -31,9 +27,9 @@ pub(super) fn plan_moves<'a>(
     let mut under_way: usize = draining().map(|node| moving(state, &node.name)).sum();
     for node in draining() {
         plan_cold_moves(state, node, plan);
-        plan_end(state, node, plan);
+        plan_end(room, node, plan);
         let mut here = moving(state, &node.name);
-        for task in largest_first(state, node) {
+        for task in to_drain(state, &node.name) {
             if here >= config.moves_per_drain || under_way >= config.moves_max {
                 break;
             }
@@ -47,29 +43,16 @@ pub(super) fn plan_moves<'a>(
 }
 
 /// Has the log say once that a node is empty, or which tasks can't leave it.
-fn plan_end(state: &State, node: &Node, plan: &mut Plan) {
+fn plan_end(room: &Room<'_>, node: &Node, plan: &mut Plan) {
+    let state = room.state();
     let arrives = state.migrations().values().any(|m| m.target == node.name && m.is_undecided());
     if node.liveness == Liveness::Lost || arrives || moving(state, &node.name) > 0 {
         return;
     }
-    let mut room = Room::new(state);
-    let stays = |task: &Task| {
-        let reason = check_leaves(&mut room, task).err()?.to_string();
-        Some(Blocked { task: task.id.clone(), reason })
-    };
-    let volumes = idle_volumes_to_drain(state, &node.name).into_iter();
-    let volumes = volumes.map(|(task, blocker)| Some(Blocked { task, reason: blocker? }));
-    let blocked: Option<Vec<_>> = to_drain(state, &node.name).map(stays).chain(volumes).collect();
-    let Some(blocked) = blocked else { return };
-    if node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect()) {
+    let DrainPlan { moving, blocked } = plan_drain(room.clone(), &node.name);
+    if moving.is_empty() && node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect()) {
         plan.push(Op::SettleDrain { node: node.name.clone(), blocked }, "nothing more can move");
     }
-}
-
-fn largest_first<'a>(state: &'a State, node: &Node) -> Vec<&'a Task> {
-    let mut tasks: Vec<&Task> = state.tasks_on(&node.name).collect();
-    tasks.sort_by_cached_key(|task| Reverse(state.needs(&task.id).memory_bytes));
-    tasks
 }
 
 /// Forgets nodes that were deleted.
@@ -93,7 +76,7 @@ fn plan_move<'a>(
     if !spares.take(task) {
         return false;
     }
-    room.take(&way.target, way.amounts);
+    room.migrate(task, &way.target);
     let reason = format!("{DRAIN}{}", node.name);
     let op = Op::CreateMigration {
         tasks: BTreeSet::from([task.id.clone()]),

@@ -4,49 +4,72 @@
 use super::Plan;
 use crate::checkpoints::start;
 use crate::command::Op;
-use crate::place::{Needs, Ranking, Room, way_to_room};
+use crate::place::{Constraints, Needs, Ranking, Room};
 use crate::replication::{FailoverBlocker, VolumeGroup};
 use crate::state::State;
 use dray_model::ids::CheckpointName;
 use dray_model::{Task, TaskPhase, Workload};
+use std::cmp::Reverse;
+
+/// How many nodes one plan may rank for the tasks of one workload that need a ranking each. The rest follow in the next plan.
+const RANKED_MAX: usize = 20_000;
 
 pub(super) fn plan_placements<'a>(room: &mut Room<'a>, plan: &mut Plan) {
-    let state = room.state();
-    for workload in state.unsettled() {
-        place_vacant(state, workload, room, plan);
+    let mut knows_stopping = false;
+    for workload in by_priority(room.state()) {
+        // No node fits, or the best one is silent. Capacity that is being freed for such a task isn't given to a later one.
+        for constraints in place_vacant(workload, room, plan) {
+            if !std::mem::replace(&mut knows_stopping, true) {
+                room.remove_stopping();
+            }
+            if constraints.hold(room).is_none() && constraints.needs.home.is_none() {
+                break;
+            }
+        }
     }
 }
 
-fn place_vacant<'a>(state: &'a State, workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) {
+/// The workloads that may have waiting tasks, in the order in which they are placed. One that follows others comes after them.
+pub(crate) fn by_priority(state: &State) -> Vec<&Workload> {
+    let mut all: Vec<_> = state.unsettled().collect();
+    all.sort_by_key(|one| (Reverse(one.spec.priority), !one.spec.template.affinity.with.is_empty()));
+    all
+}
+
+/// The tasks of a workload that are to be placed now, with what each needs.
+pub(crate) fn due<'a>(state: &'a State, workload: &'a Workload) -> impl Iterator<Item = (&'a Task, Needs)> {
+    let waiting = state.waiting_of(workload).take(turns(state, workload).unwrap_or(usize::MAX));
+    let needs =
+        move |task: &Task| Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
+    waiting.filter(|task| task.suspended.is_none()).map(move |task| (task, needs(task)))
+}
+
+/// Returns the constraints of the first tasks that found no node.
+fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -> Vec<Constraints> {
+    const UNPLACED_MAX: usize = 16;
     // Tasks of a workload differ only in what they left behind and what they
     // go on from: rank the nodes once for those without either.
     let mut common: Option<Ranking<'a>> = None;
-    let turns = turns(state, workload).unwrap_or(usize::MAX);
-    for task in state.waiting_of(workload).take(turns) {
-        if plan.is_full() {
-            return;
+    let (state, mut unplaced, mut ranked) = (room.state(), Vec::new(), 0);
+    for (task, needs) in due(state, workload) {
+        if plan.is_full() || ranked > RANKED_MAX {
+            break;
         }
-        if task.suspended.is_some() {
-            continue;
+        let is_common = needs.leftovers.is_empty() && needs.carried.is_none() && needs.home.is_none();
+        let reused = common.take().filter(|_| is_common);
+        let mut ranking =
+            reused.unwrap_or_else(|| Ranking::new(room, Constraints::new(room, &workload.name, needs)));
+        let node = ranking.take(room);
+        let is_stale = node.is_some() && ranking.constraints.has_domains();
+        match node {
+            Some(node) => plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task)),
+            None if unplaced.len() < UNPLACED_MAX => unplaced.push(ranking.constraints.clone()),
+            None => {}
         }
-        let start = start(state, task, workload);
-        let needs = Needs::to_start(state, &task.id, &workload.spec, &start);
-        if needs.leftovers.is_empty() && needs.carried.is_none() && needs.home.is_none() {
-            let ranking = common.get_or_insert_with(|| Ranking::new(room, &workload.name, needs));
-            place_task(task, ranking, room, plan);
-        } else {
-            place_task(task, &mut Ranking::new(room, &workload.name, needs), room, plan);
-            common = None;
-        }
+        ranked += if is_stale { state.nodes().len() } else { 0 };
+        common = (is_common && !is_stale).then_some(ranking);
     }
-}
-
-fn place_task<'a>(task: &Task, ranking: &mut Ranking<'a>, room: &mut Room<'a>, plan: &mut Plan) {
-    let id = task.id.clone();
-    if let Some(node) = ranking.take(room) {
-        plan.push_for(&task.id, Op::Place { task: id, node }, reason(task));
-    }
-    // Otherwise no node fits, its node is silent, or this plan itself has used up the room: a later one decides.
+    unplaced
 }
 
 /// How many tasks of a job may begin now; `None`: all of them.
@@ -76,10 +99,15 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
             volume.unwrap_or_default()
         ));
     }
-    let ranking = Ranking::new(&Room::new(state), &workload.name, needs.clone());
-    (ranking.tally().fits() == 0).then(|| match way_to_room(state, &needs, ranking.tally()) {
-        Some(way) => format!("{}; {way}", no_node(&ranking)),
-        None => no_node(&ranking),
+    let mut room = Room::new(state);
+    let ranking = Ranking::new(&room, Constraints::new(&room, &workload.name, needs));
+    if ranking.tally().fits() > 0 {
+        return None;
+    }
+    room.remove_stopping();
+    Some(match ranking.constraints.hold(&mut room) {
+        Some(node) => format!("waits for tasks to leave {node}"),
+        None => format!("no node can take it: {}", ranking.tally()),
     })
 }
 
@@ -106,10 +134,6 @@ fn why_no_failover(state: &State, task: &Task) -> Option<String> {
         FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
     };
     Some(format!(", and {blocker}{remedy}"))
-}
-
-fn no_node(ranking: &Ranking<'_>) -> String {
-    format!("no node can take it: {}", ranking.tally())
 }
 
 fn suspended(state: &State, checkpoint: &CheckpointName) -> String {

@@ -110,5 +110,8 @@ fn is_settled(tables: &Tables, task: &Task) -> bool {
         return task.observed.phase == TaskPhase::Exited;
     }
     let current = workload.wants(task.id.slot) && task.revision == workload.revision;
-    current && task.node.as_ref().is_some_and(is_there) && task.observed.phase != TaskPhase::Stopped
+    current
+        && task.desired == dray_model::Desired::Run
+        && task.node.as_ref().is_some_and(is_there)
+        && task.observed.phase != TaskPhase::Stopped
 }

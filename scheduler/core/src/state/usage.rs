@@ -2,7 +2,8 @@
 //! every write, so that no decision has to add up all tasks.
 
 use super::Tables;
-use dray_model::ids::{NodeName, TaskId};
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
+use dray_model::placement::Counted;
 use dray_model::resources::{Amounts, Quantities};
 use dray_model::spec::{Container, Template};
 use dray_model::{Migration, Task, TaskPhase, Volume};
@@ -14,7 +15,7 @@ pub struct Taken {
     /// What they ask for.
     pub amounts: Amounts,
     /// What they count for when nodes are compared: what asks for nothing needs something, too.
-    weight: Amounts,
+    pub(crate) weight: Amounts,
 }
 
 /// What a task counts for that asks for no processor, or for no memory.
@@ -61,6 +62,63 @@ pub struct NodeUse {
     pub taken: Taken,
     /// All tasks that it owns, ended ones included.
     pub tasks: BTreeSet<TaskId>,
+    /// What the tasks in `taken` have of its counted resources.
+    pub counted: Counted,
+    /// How many of the tasks in `taken` each workload has.
+    pub workloads: BTreeMap<WorkloadName, u64>,
+}
+
+/// What one task reserves.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Claim<'a> {
+    pub(crate) workload: &'a WorkloadName,
+    pub(crate) amounts: Amounts,
+    pub(crate) counted: &'a Counted,
+}
+
+impl<'a> Claim<'a> {
+    /// On the task's own node, where its volumes are counted apart.
+    pub(super) fn of(tables: &'a Tables, task: &'a Task) -> Claim<'a> {
+        static NOTHING: Counted = Counted::new();
+        let template = tables.templates.get(&task.id.workload).and_then(|all| all.get(&task.revision));
+        Claim {
+            workload: &task.id.workload,
+            amounts: template.map(|template| needs(template)).unwrap_or_default(),
+            counted: template.map_or(&NOTHING, |template| &template.counted_resources),
+        }
+    }
+
+    /// On a node to which the task migrates: its volumes go along.
+    fn on_target(tables: &'a Tables, id: &TaskId) -> Option<Claim<'a>> {
+        let claim = Claim::of(tables, tables.tasks.get(id)?);
+        let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
+        Some(Claim { amounts: claim.amounts.plus(disk(volumes)), ..claim })
+    }
+}
+
+impl NodeUse {
+    pub(crate) fn add(&mut self, claim: Claim<'_>) {
+        self.taken = self.taken.plus(Taken::by(claim.amounts));
+        self.recount(claim, u64::saturating_add);
+    }
+
+    fn remove(&mut self, claim: Claim<'_>) {
+        self.taken = self.taken.minus(Taken::by(claim.amounts));
+        self.recount(claim, u64::saturating_sub);
+    }
+
+    fn recount(&mut self, claim: Claim<'_>, change: fn(u64, u64) -> u64) {
+        fn recount<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, change: impl Fn(u64) -> u64) {
+            match change(counts.get(key).copied().unwrap_or(0)) {
+                0 => counts.remove(key),
+                count => counts.insert(key.clone(), count),
+            };
+        }
+        recount(&mut self.workloads, claim.workload, |count| change(count, 1));
+        for (name, amount) in claim.counted {
+            recount(&mut self.counted, name, |count| change(count, *amount));
+        }
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -105,7 +163,7 @@ impl Usage {
         let entry = self.nodes.entry(node.clone()).or_default();
         entry.tasks.insert(task.id.clone());
         if !has_ended(task) {
-            entry.taken = entry.taken.plus(Taken::by(needs_of_revision(tables, task)));
+            entry.add(Claim::of(tables, task));
         }
     }
 
@@ -113,24 +171,25 @@ impl Usage {
         let Some(entry) = task.node.as_ref().and_then(|node| self.nodes.get_mut(node)) else { return };
         entry.tasks.remove(&task.id);
         if !has_ended(task) {
-            entry.taken = entry.taken.minus(Taken::by(needs_of_revision(tables, task)));
+            entry.remove(Claim::of(tables, task));
         }
         self.tidy(task.node.as_ref());
     }
 
     pub(super) fn count_migration(&mut self, tables: &Tables, migration: &Migration) {
-        if migration.is_undecided() {
-            let entry = self.nodes.entry(migration.target.clone()).or_default();
-            entry.taken = entry.taken.plus(Taken::by(needs_of(tables, &migration.task)));
-            self.tidy(Some(&migration.target));
+        if migration.is_undecided()
+            && let Some(claim) = Claim::on_target(tables, &migration.task)
+        {
+            self.nodes.entry(migration.target.clone()).or_default().add(claim);
         }
     }
 
     pub(super) fn drop_migration(&mut self, tables: &Tables, migration: &Migration) {
         if migration.is_undecided()
+            && let Some(claim) = Claim::on_target(tables, &migration.task)
             && let Some(entry) = self.nodes.get_mut(&migration.target)
         {
-            entry.taken = entry.taken.minus(Taken::by(needs_of(tables, &migration.task)));
+            entry.remove(claim);
             self.tidy(Some(&migration.target));
         }
     }
@@ -179,12 +238,5 @@ fn has_ended(task: &Task) -> bool {
 
 /// What a task takes of a node to which it moves: its volumes go along.
 pub(super) fn needs_of(tables: &Tables, id: &TaskId) -> Amounts {
-    let Some(task) = tables.tasks.get(id) else { return Amounts::default() };
-    let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
-    needs_of_revision(tables, task).plus(disk(volumes))
-}
-
-fn needs_of_revision(tables: &Tables, task: &Task) -> Amounts {
-    let revisions = tables.templates.get(&task.id.workload);
-    revisions.and_then(|all| all.get(&task.revision)).map(|template| needs(template)).unwrap_or_default()
+    Claim::on_target(tables, id).map(|claim| claim.amounts).unwrap_or_default()
 }

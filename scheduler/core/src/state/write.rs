@@ -5,6 +5,7 @@ use super::{Addresses, Grants, Identity, Requests, State};
 use crate::council::Councils;
 use crate::level::Level;
 use crate::outcome::{Change, Concerned};
+use dray_model::balancer::BalancerSettings;
 use dray_model::event::{Event, Level as Severity};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
@@ -53,6 +54,10 @@ impl State {
         self.concerned.everyone |= self.councils().since() != before;
     }
 
+    pub(crate) fn set_balancer(&mut self, settings: BalancerSettings) {
+        self.tables.balancer = settings;
+    }
+
     pub(crate) fn identity_mut(&mut self) -> &mut Identity {
         &mut self.tables.identity
     }
@@ -93,6 +98,10 @@ impl State {
         }
         // The spec of a checkpoint has pins. They hold for the first revision only.
         workload.spec.template = workload.spec.template.without_pins();
+        match workload.spec.template.affinity.names_workloads() {
+            true => self.neighborly.insert(name.clone()),
+            false => self.neighborly.remove(&name),
+        };
         let network = workload.spec.network();
         let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload);
@@ -140,6 +149,7 @@ impl State {
             self.tables.service_addresses.leave(name.as_str(), ip);
         }
         self.tables.templates.remove(name);
+        self.neighborly.remove(name);
         self.concern_volumes_of(name);
         self.progress.recount(&self.tables, name);
         self.concern_keepers_of_former_images();

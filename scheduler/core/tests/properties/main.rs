@@ -17,8 +17,9 @@ use dray_model::{Desired, TaskPhase};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 use scheduler_core::apply::is_known;
+use scheduler_core::balance::{Trigger, balance};
 use scheduler_core::codec::{decode_state, encode_state};
-use scheduler_core::plan::{Config, balance};
+use scheduler_core::plan::Config;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -543,7 +544,8 @@ impl World {
     fn rebalance(&self, moves_max: u32) -> Op {
         Op::Rebalance {
             moves_max,
-            chosen: balance(self.state.clone(), self.now_ms, moves_max).unwrap().moves,
+            chosen: balance(&self.state, &Default::default(), self.now_ms, Trigger::User(moves_max))
+                .migrations,
         }
     }
 

@@ -1,5 +1,7 @@
 //! A cluster that scripts talk to.
 
+mod balancing;
+
 use crate::{secrets, show};
 use dray_model::assignment::{
     CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, ReplicationOutcome,
@@ -14,8 +16,8 @@ use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::Exit;
 use dray_model::{CpuFeatures, CpuMillis, Desired, MemoryBytes, TaskPhase};
 use scheduler_core::apply::apply_nothing;
-use scheduler_core::place::choose;
-use scheduler_core::plan::{Balance, Config, balance};
+use scheduler_core::place::{Room, choose, plan_drain};
+use scheduler_core::plan::Config;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -27,6 +29,7 @@ pub(crate) struct Bench {
     config: Config,
     /// The user who gives the next command.
     user: Option<String>,
+    measured: balancing::Measured,
 }
 
 /// The words of a command: plain ones, and `key=value`.
@@ -64,7 +67,14 @@ impl Bench {
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
         // Scripts contain log indexes and times, which count from here.
         apply_nothing(&mut state, 3);
-        Bench { state, now_ms: 1_000_003, nodes: 0, config: Config::default(), user: None }
+        Bench {
+            state,
+            now_ms: 1_000_003,
+            nodes: 0,
+            config: Config::default(),
+            user: None,
+            measured: Default::default(),
+        }
     }
 
     /// Runs one command and returns what it prints.
@@ -80,7 +90,7 @@ impl Bench {
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=]
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
-    /// rebalance [MOVES]
+    /// rebalance, balancer, taint, use, measure, round, finish, why: see `Bench::balancing`
     /// label NODE [set=k:v remove=KEY], enter TASK, hush NODE; any command of a user takes by=USER
     /// reserve MIGRATION [link=]          as a leader would that thinks it is its turn
     /// report NODE TASK PHASE [WHY]       at the task's present epoch, or epoch=N; ready=no: it can't serve
@@ -130,7 +140,10 @@ impl Bench {
                 self.config.silent = words.plain[1..].iter().map(|node| name(node)).collect();
                 vec![]
             }
-            "rebalance" => self.rebalance(words.plain.get(1).map_or(10, |number| number.parse().unwrap())),
+            "drain" => self.drain(&name(words.at(1))),
+            "rebalance" | "balancer" | "taint" | "use" | "measure" | "round" | "finish" | "why" => {
+                self.balancing(&words)
+            }
             "run" => words.plain[1..].iter().flat_map(|node| self.obey(&name(node))).collect(),
             _ => {
                 let op = self.op(&words);
@@ -185,7 +198,6 @@ impl Bench {
             "unpause-task" => Op::PauseTask { task: words.at(1).parse().unwrap(), paused: false },
             "cordon" => Op::Cordon { node: name(words.at(1)) },
             "uncordon" => Op::Uncordon { node: name(words.at(1)) },
-            "drain" => Op::Drain { node: name(words.at(1)) },
             "forget" => Op::DeleteNode { node: name(words.at(1)), force: words.key("force").is_some() },
             "lose" => self.lose(words),
             "migrate" => self.migrate(words),
@@ -277,24 +289,18 @@ impl Bench {
     fn migrate(&self, words: &Words<'_>) -> Op {
         let tasks = words.at(1).split(',').map(|task| task.parse().unwrap()).collect();
         let (target, overrides) = (words.plain.get(2).map(|node| name(node)), overrides(words));
-        let chosen = target.is_none().then(|| choose(&self.state, &tasks, &overrides));
+        let chosen = target
+            .is_none()
+            .then(|| choose(Room::with_loads(&self.state, &self.config.loads), &tasks, &overrides));
         Op::CreateMigration { tasks, target, overrides: Box::new(overrides), reason: "user".into(), chosen }
     }
 
-    /// Decides as the API does, and applies it.
-    fn rebalance(&mut self, moves_max: u32) -> Vec<String> {
-        match balance(self.state.clone(), self.now_ms, moves_max) {
-            Err(refusal) => show::result(&Err(refusal)),
-            Ok(Balance { moves: chosen, reasons, blocked }) => {
-                let begun = self.apply(None, Op::Rebalance { moves_max, chosen });
-                let reasons = reasons.iter().map(|(task, reason)| format!("moving {task}: {reason}"));
-                show::result(&begun)
-                    .into_iter()
-                    .chain(reasons)
-                    .chain(blocked.iter().map(show::stays))
-                    .collect()
-            }
-        }
+    /// Drains a node, and prints the plan as the API does.
+    fn drain(&mut self, node: &NodeName) -> Vec<String> {
+        let refusal = show::result(&self.apply(None, Op::Drain { node: node.clone() }));
+        let plan = plan_drain(Room::with_loads(&self.state, &self.config.loads), node);
+        let moving = plan.moving.iter().map(|task| format!("moving {task}"));
+        refusal.into_iter().chain(moving).chain(plan.blocked.iter().map(show::stays)).collect()
     }
 
     /// What was said of an object, without when.
@@ -403,6 +409,7 @@ impl Bench {
                 code: code.parse().unwrap(),
                 signal: 0,
                 oom_killed: false,
+                node_oom: false,
                 at_ms: self.now_ms,
             }),
             since_ms: self.now_ms,
@@ -516,6 +523,7 @@ fn about(number: u8, words: &Words<'_>) -> About {
             engines,
             cpu_features,
             packet_filter: words.key("filter") != Some("no"),
+            counted: balancing::gpus(words),
             ..Capabilities::default()
         },
     }
@@ -541,10 +549,7 @@ fn volumes(words: &Words<'_>) -> Vec<serde_json::Value> {
 
 fn spec(words: &Words<'_>) -> WorkloadSpec {
     let replicas: u32 = words.key("replicas").unwrap_or("1").parse().unwrap();
-    let requests = match words.key("memory") {
-        Some(memory) => serde_json::json!({"memory": memory}),
-        None => serde_json::json!({}),
-    };
+    let requests = serde_json::json!({"memory": words.key("memory"), "cpu": words.key("cpu")});
     let ends = matches!(words.key("kind"), Some("job" | "cron"));
     let number = |key: &str| words.key(key).map_or(1, |text| text.parse::<u32>().unwrap());
     let job = ends.then(|| {
@@ -589,7 +594,7 @@ fn spec(words: &Words<'_>) -> WorkloadSpec {
         },
     }))
     .unwrap();
-    spec.completed()
+    balancing::with_rules(spec, words).completed()
 }
 
 fn phase(word: &str) -> TaskPhase {

@@ -26,10 +26,6 @@ pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
         }
         Ok(Reply::Checkpoint { name }) => vec![name.to_string()],
         Ok(Reply::Task { task }) => vec![task.to_string()],
-        Ok(Reply::Drain { moving, blocked }) => {
-            let moving = moving.iter().map(|task| format!("moving {task}"));
-            moving.chain(blocked.iter().map(stays)).collect()
-        }
     }
 }
 
@@ -47,7 +43,7 @@ pub(crate) fn step(step: &Step) -> String {
     format!("{} ({})", op(&step.op), step.reason)
 }
 
-fn op(op: &Op) -> String {
+pub(crate) fn op(op: &Op) -> String {
     match op {
         Op::CreateTask { workload, slot } => format!("create {workload}-{slot}"),
         Op::Place { task, node } => format!("place {task} on {node}"),
@@ -85,6 +81,17 @@ fn op(op: &Op) -> String {
         Op::SettleDrain { node, blocked } => {
             format!("settle the drain of {node} with {} left", blocked.len())
         }
+        Op::Rebalance { chosen, .. } => {
+            let each =
+                chosen.iter().map(|one| format!("migrate {} to {}: {}", one.task, one.target, one.reason));
+            each.collect::<Vec<_>>().join("\n")
+        }
+        Op::Preempt(preemption) => {
+            let victims: Vec<String> = preemption.victims.iter().map(ToString::to_string).collect();
+            format!("preempt {} on {} for {}", victims.join(","), preemption.node, preemption.pending)
+        }
+        Op::Autoscale { name, reason, .. } => format!("autoscale {name} {reason}"),
+        Op::NoteAccess { object, reason, message } => format!("{reason} {object} {message}"),
         _ => panic!("not a planner's command: {op:?}"),
     }
 }

@@ -3,6 +3,7 @@
 //! once, nothing else runs) and a look for anything left on the machine.
 
 mod accidents;
+mod balancing;
 mod bounds;
 mod bundle;
 mod carried;

@@ -85,7 +85,7 @@ fn a_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
         cluster.ctl(&["get", "nodes", "-o", "name", "-l", "disk in (ssd,nvme)"])?.trim() == "node/node-2"
     );
     ensure!(ctl(cluster, "get tasks --node node-2 -o name")?.is_empty());
-    comes(cluster, "stats --nodes --no-stream", "8Mi/")
+    comes(cluster, "top nodes", "8Mi/")
 }
 
 fn a_silent_node_is_shown(cluster: &Cluster) -> Result<()> {

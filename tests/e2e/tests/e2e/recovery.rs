@@ -227,7 +227,7 @@ fn a_node_is_drained_and_filled_again_without_a_restart() -> Result<()> {
         ensure!(cluster.nodes()?.iter().all(|node| node.tasks == 2), "{:?}", cluster.nodes()?);
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
         let again = cluster.ctl(&["rebalance"])?;
-        ensure!(again.ends_with("nothing is worth a move\n"), "{again}");
+        ensure!(again.contains("no migrations planned: no task would gain"), "{again}");
         for client in clients {
             client.goes_on(SOON)?;
             let tally = client.stop();

@@ -151,7 +151,7 @@ fn a_restore_that_a_new_agent_finds_half_done_is_begun_again_and_never_from_the_
     ] {
         let mut node = Bench { now_ms: 60_000, ..Bench::default() };
         let mut found = Instance::new(stage, 0);
-        found.last_exit = Some(Exit { code: 255, signal: 0, oom_killed: false, at_ms: 0 });
+        found.last_exit = Some(Exit { code: 255, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 });
         node.observed.instances.insert("redis-0@1".parse().unwrap(), found);
         let said = Reports::of(&wanted, &node.observed).tasks.into_values().next().map(|report| report.phase);
         assert_eq!((said, node.todo(&wanted)), (Some(phase), vec![next]), "{stage:?}");

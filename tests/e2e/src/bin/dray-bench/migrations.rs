@@ -12,7 +12,7 @@ use crate::peers::Engines;
 use crate::report::{Peer, Report};
 use anyhow::{Context, Result};
 use case::{Bar, Case, OVER_SMALLEST, Story};
-use dray_e2e::cluster::{Size, with};
+use dray_e2e::cluster::{Size, with_limits};
 use dray_e2e::link::Shaped;
 use moves::Moves;
 use scene::Scene;
@@ -51,7 +51,7 @@ pub(crate) fn measure(plan: &Plan, engines: &Engines, report: &mut Report) -> Re
         let by_hand = case.by_hand().map(|moves| by_hand::measure(plan.runs.min(moves), case.mib));
         let by_hand = by_hand.transpose().context("plain CRIU by hand")?.unwrap_or_default();
         let mut moves = Moves::default();
-        with("bench", SIZE, |cluster| {
+        with_limits("bench", SIZE, ("2", "8Gi"), |cluster| {
             cluster.import_load()?;
             let shaped = case.link.map(|rate| Shaped::all(cluster, rate)).transpose()?;
             let mut scene = Scene::begin(cluster, case)?;

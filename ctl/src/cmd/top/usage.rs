@@ -1,0 +1,130 @@
+//! `top nodes` and `top tasks`: what is used beside what is reserved, as the balancer sees it.
+
+use crate::client::{ANSWER_BYTES, Client};
+use crate::cmd::container::Listing;
+use crate::object::{self, Kind, Object};
+use crate::output::text::{bytes, processors, share};
+use crate::output::{Out, table};
+use dray_proto::v1::balancer_client::BalancerClient;
+use dray_proto::v1::{ListTaskUsageRequest, MeasuredTask, Node, Quantities};
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+
+const NODE_COLUMNS: [&str; 5] = ["NODE", "CPU USED", "CPU RESERVED", "MEMORY USED", "MEMORY RESERVED"];
+const TASK_COLUMNS: [&str; 8] = [
+    "TASK",
+    "NODE",
+    "CPU USED",
+    "CPU RESERVED",
+    "MEMORY USED",
+    "MEMORY RESERVED",
+    "CPU PRESSURE",
+    "RECOMMENDED",
+];
+
+/// Lists nodes, or the one with this name.
+pub(super) async fn nodes(
+    client: &Client,
+    name: Option<&str>,
+    output: Listing,
+    out: &mut Out,
+) -> anyhow::Result<()> {
+    let all = match name {
+        Some(name) => vec![object::get(client, Kind::Node, name).await?],
+        None => object::list(client, Kind::Node, "").await?,
+    };
+    let all = all.iter().filter_map(|node| if let Object::Node(node) = node { Some(node) } else { None });
+    match output {
+        Listing::Table => Ok(out.bytes(table::plain(&NODE_COLUMNS, all.map(node_row).collect()).as_bytes())?),
+        Listing::Json => out.json(&json!({ "items": all.map(node_view).collect::<Vec<_>>() })),
+    }
+}
+
+/// Lists the tasks of a workload, or all; the busiest first.
+pub(super) async fn tasks(
+    client: &Client,
+    workload: Option<&str>,
+    output: Listing,
+    out: &mut Out,
+) -> anyhow::Result<()> {
+    if let Some(name) = workload {
+        object::get(client, Kind::Workload, name).await?;
+    }
+    let all = measured(client, workload.unwrap_or_default()).await?;
+    match output {
+        Listing::Table if all.is_empty() => {
+            out.note("no task has been measured yet; that takes a few seconds after its start")
+        }
+        Listing::Table => out.bytes(task_table(&all).as_bytes())?,
+        Listing::Json => out.json(&json!({ "items": all.iter().map(task_view).collect::<Vec<_>>() }))?,
+    }
+    Ok(())
+}
+
+/// Fetches the usage of a workload's tasks, or of all for an empty name; the busiest first.
+pub(crate) async fn measured(client: &Client, workload: &str) -> anyhow::Result<Vec<MeasuredTask>> {
+    let request = ListTaskUsageRequest { workload: workload.into() };
+    let list = async |channel| {
+        BalancerClient::new(channel)
+            .max_decoding_message_size(ANSWER_BYTES)
+            .list_task_usage(request.clone())
+            .await
+    };
+    let mut all = client.call(list).await?.tasks;
+    all.sort_by_key(|task| Reverse(task.usage.unwrap_or_default().cpu_millis));
+    Ok(all)
+}
+
+/// The table of `top tasks`.
+pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
+    let row = |task: &MeasuredTask| {
+        let (usage, reserved) = (task.usage.unwrap_or_default(), task.reserved.unwrap_or_default());
+        let limited = if usage.at_limit { " (at its limit)" } else { "" };
+        let recommended = |requests: Quantities| {
+            format!("cpu: {}m, memory: {}Mi", requests.cpu_millis(), requests.memory_bytes() >> 20)
+        };
+        vec![
+            task.task.clone(),
+            task.node.clone(),
+            format!("{}{limited}", processors(usage.cpu_millis)),
+            processors(reserved.cpu_millis()),
+            bytes(usage.working_set_bytes),
+            bytes(reserved.memory_bytes()),
+            usage.cpu_pressure_permille.map_or("-".into(), |permille| format!("{}%", permille / 10)),
+            task.recommended.map_or("-".into(), recommended),
+        ]
+    };
+    table::plain(&TASK_COLUMNS, tasks.iter().map(row).collect())
+}
+
+fn node_row(node: &Node) -> Vec<String> {
+    let capacity = node.capacity.unwrap_or_default();
+    let cells = |of: fn(&Quantities) -> u64, text| {
+        [node.measured, node.used]
+            .map(|part| part.map_or("-".into(), |part| share(of(&part), of(&capacity), text)))
+    };
+    [
+        &[node.name.clone()][..],
+        &cells(Quantities::cpu_millis, processors),
+        &cells(Quantities::memory_bytes, bytes),
+    ]
+    .concat()
+}
+
+fn amounts(amounts: Option<Quantities>) -> Option<Value> {
+    amounts.map(|amounts| json!({ "cpuMillis": amounts.cpu_millis(), "memoryBytes": amounts.memory_bytes() }))
+}
+
+fn node_view(node: &Node) -> Value {
+    json!({ "node": node.name, "used": amounts(node.measured), "reserved": amounts(node.used), "capacity": amounts(node.capacity) })
+}
+
+fn task_view(task: &MeasuredTask) -> Value {
+    let usage = task.usage.unwrap_or_default();
+    json!({
+        "task": task.task, "node": task.node,
+        "used": { "cpuMillis": usage.cpu_millis, "memoryBytes": usage.working_set_bytes },
+        "reserved": amounts(task.reserved), "recommended": amounts(task.recommended), "atLimit": usage.at_limit,
+        "cpuPressurePermille": usage.cpu_pressure_permille, "memoryPressurePermille": usage.memory_pressure_permille,
+    })
+}

@@ -1,0 +1,198 @@
+//! The load balancer's settings, and what the cluster remembers of a task's migrations.
+
+use chrono::{TimeZone, Timelike, Utc};
+use chrono_tz::Tz;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+/// How the cluster balances load. There is one set, in the log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BalancerSettings {
+    /// Whether tasks migrate by themselves.
+    pub mode: BalancerMode,
+    /// Each step up halves the price of a migration. See [`BalancerSettings::EAGERNESS`].
+    pub eagerness: u32,
+    /// When only memory shortage, broken rules and pending tasks cause migrations.
+    pub quiet_hours: Option<QuietHours>,
+}
+
+impl BalancerSettings {
+    /// The valid values of `eagerness`.
+    pub const EAGERNESS: RangeInclusive<u32> = 1..=5;
+    /// The default `eagerness`.
+    pub const USUAL_EAGERNESS: u32 = 3;
+}
+
+impl Default for BalancerSettings {
+    fn default() -> Self {
+        BalancerSettings { mode: BalancerMode::Auto, eagerness: Self::USUAL_EAGERNESS, quiet_hours: None }
+    }
+}
+
+/// Whether tasks migrate by themselves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BalancerMode {
+    /// They do, to relieve contention and to keep placement rules true.
+    Auto,
+    /// They don't. Events say which migrations would help.
+    Suggest,
+    /// They don't.
+    Off,
+    /// As `Auto`, and tasks gather on as few nodes as carry them without contention.
+    Consolidate,
+}
+
+impl BalancerMode {
+    /// Whether the leader starts migrations in this mode.
+    pub fn migrates(self) -> bool {
+        matches!(self, BalancerMode::Auto | BalancerMode::Consolidate)
+    }
+}
+
+impl fmt::Display for BalancerMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// A daily period, written `09:00-17:00` or `22:00-06:00 Europe/Berlin`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuietHours {
+    from_minute: u32,
+    to_minute: u32,
+    /// A name, so that a scheduler with another time zone database can still read the log.
+    time_zone: String,
+}
+
+impl QuietHours {
+    /// Whether a time, in Unix milliseconds, is in the period.
+    pub fn contains(&self, unix_ms: u64) -> bool {
+        let utc = i64::try_from(unix_ms).ok().and_then(|ms| Utc.timestamp_millis_opt(ms).single());
+        let local = utc.unwrap_or_default().with_timezone(&self.time_zone.parse().unwrap_or(Tz::UTC));
+        let since_start = |minute: u32| (minute + MINUTES_PER_DAY - self.from_minute) % MINUTES_PER_DAY;
+        since_start(local.hour() * 60 + local.minute()) < since_start(self.to_minute)
+    }
+}
+
+const MINUTES_PER_DAY: u32 = 24 * 60;
+
+impl FromStr for QuietHours {
+    type Err = String;
+    fn from_str(text: &str) -> Result<QuietHours, String> {
+        let (period, time_zone) = text.split_once(' ').unwrap_or((text, "UTC"));
+        let minute = |time: &str| {
+            let (hour, minute) = time.split_once(':')?;
+            let (hour, minute) = (hour.parse::<u32>().ok()?, minute.parse::<u32>().ok()?);
+            (hour < 24 && minute < 60).then(|| hour * 60 + minute)
+        };
+        let period = period.split_once('-').and_then(|(from, to)| Some((minute(from)?, minute(to)?)));
+        let (from_minute, to_minute) = period
+            .filter(|(from, to)| from != to)
+            .ok_or("write two different times of day as HH:MM, such as 09:00-17:00")?;
+        Tz::from_str(time_zone)
+            .map_err(|_| format!("{time_zone:?} is not a time zone like Europe/Berlin"))?;
+        Ok(QuietHours { from_minute, to_minute, time_zone: time_zone.into() })
+    }
+}
+
+impl fmt::Display for QuietHours {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = |minute: u32| format!("{:02}:{:02}", minute / 60, minute % 60);
+        write!(f, "{}-{} {}", time(self.from_minute), time(self.to_minute), self.time_zone)
+    }
+}
+
+/// What a task's past migrations say about the price of its next one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationRecord {
+    /// [`MigrationRecord::recent`] as of `at_ms`, in thousandths.
+    recent_millis: u64,
+    /// When the last migration was requested or aborted, in Unix milliseconds.
+    at_ms: u64,
+    /// The freeze time of the last successful migration. Zero: there was none.
+    pub freeze_ms: u64,
+    /// How many migrations were aborted since the last successful one.
+    failures: u32,
+}
+
+const HOUR_MS: u64 = 3_600_000;
+/// How long the balancer leaves a task alone after one failure. Each further failure makes it four times as long.
+const FIRST_RETRY_MS: u64 = 120_000;
+/// A node's claim of a longer freeze would pin the task for ever.
+const FREEZE_MAX_MS: u64 = 30_000;
+
+impl MigrationRecord {
+    /// How many migrations the task has had lately. Each counts half after an hour. Integers, because all replicas compute it.
+    pub fn recent(&self, now_ms: u64) -> f32 {
+        self.recent_millis(now_ms) as f32 / 1000.0
+    }
+
+    fn recent_millis(&self, now_ms: u64) -> u64 {
+        let age_ms = now_ms.saturating_sub(self.at_ms);
+        let halved = self.recent_millis >> (age_ms / HOUR_MS).min(63);
+        halved - halved * (age_ms % HOUR_MS) / (2 * HOUR_MS)
+    }
+
+    /// How much longer the balancer leaves the task alone because migrations have failed, in milliseconds.
+    pub fn backoff_ms(&self, now_ms: u64) -> u64 {
+        let Some(repeats) = self.failures.checked_sub(1) else { return 0 };
+        let pause_ms = (FIRST_RETRY_MS << (2 * repeats.min(5))).min(24 * HOUR_MS);
+        self.at_ms.saturating_add(pause_ms).saturating_sub(now_ms)
+    }
+
+    /// Notes that a migration was requested.
+    pub fn note_request(&mut self, now_ms: u64) {
+        (self.recent_millis, self.at_ms) = ((self.recent_millis(now_ms) + 1000).min(16_000), now_ms);
+    }
+
+    /// Notes that a migration was aborted.
+    pub fn note_failure(&mut self, now_ms: u64) {
+        (self.recent_millis, self.at_ms) = (self.recent_millis(now_ms), now_ms);
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Notes that a migration has succeeded.
+    pub fn note_success(&mut self, freeze_ms: u64) {
+        (self.freeze_ms, self.failures) = (freeze_ms.min(FREEZE_MAX_MS), 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quiet_hours_may_span_midnight_and_follow_their_time_zone() {
+        for (text, utc_hour, is_quiet) in [
+            ("09:00-17:00", 9, true),
+            ("09:00-17:00", 17, false),
+            ("22:00-06:00", 23, true),
+            ("22:00-06:00", 5, true),
+            ("22:00-06:00", 12, false),
+            ("09:00-17:00 Asia/Tokyo", 1, true),
+            ("09:00-17:00 Asia/Tokyo", 9, false),
+        ] {
+            assert_eq!(text.parse::<QuietHours>().unwrap().contains(utc_hour * HOUR_MS), is_quiet, "{text}");
+        }
+        for bad in ["", "9-17", "09:00-09:00", "24:00-01:00", "09:00-17:00 Mars"] {
+            assert!(bad.parse::<QuietHours>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn migrations_fade_and_failures_back_off() {
+        let mut record = MigrationRecord::default();
+        record.note_request(0);
+        record.note_request(0);
+        assert_eq!([0, 1, 2, 100].map(|hours| record.recent(hours * HOUR_MS)), [2.0, 1.0, 0.5, 0.0]);
+        let backoffs = [(); 7].map(|()| {
+            record.note_failure(0);
+            record.backoff_ms(0) / 60_000
+        });
+        assert_eq!(backoffs, [2, 8, 32, 128, 512, 1440, 1440]);
+        record.note_success(u64::MAX);
+        assert_eq!((record.backoff_ms(0), record.freeze_ms), (0, FREEZE_MAX_MS));
+    }
+}

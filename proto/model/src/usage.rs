@@ -1,0 +1,321 @@
+//! What tasks use, as agents measure it, and three hours of history for each. Usage never enters the log.
+//!
+//! The leader and each agent keep the same [`History`] of a task, so that a new leader can get it back.
+
+use crate::ids::TaskId;
+use crate::resources::Amounts;
+use std::collections::BTreeMap;
+
+/// How often an agent reports usage, in milliseconds. It reports more often while memory is short.
+pub const REPORT_INTERVAL_MS: u64 = 10_000;
+
+/// One minute, and the slot that is running.
+const FINE_SLOTS: usize = 7;
+const FINE_SLOT_MS: u64 = REPORT_INTERVAL_MS;
+const COARSE_SLOTS: usize = 36;
+const COARSE_SLOT_MS: u64 = 300_000;
+const HISTORY_MS: u64 = COARSE_SLOTS as u64 * COARSE_SLOT_MS;
+
+/// The number of samples in a [`Series`].
+pub const SAMPLES: usize = 2 + COARSE_SLOTS;
+
+/// CPU demand over time in cores, newest first: two half minutes, then three hours in steps of five minutes.
+pub type Series = [f32; SAMPLES];
+
+/// From this share of its CPUs on, a node is saturated: its tasks may want more than they get.
+pub const SATURATED: f32 = 0.95;
+/// From this pressure on, a task waits for a CPU.
+const WAITING_PERMILLE: u32 = 100;
+/// A task that waits on a saturated node wants more than it gets. Nothing tells how much. A larger guess makes noise
+/// around the knee cause migrations.
+pub const UNMET_DEMAND: f32 = 1.05;
+
+/// What one task has used since its node's last report.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TaskUsage {
+    /// Thousandths of a CPU.
+    pub cpu_millis: u64,
+    /// The share of the time in which it waited for a CPU (PSI "some"). `None`: the kernel doesn't tell.
+    pub cpu_pressure_permille: Option<u32>,
+    /// The share of the time in which it waited for memory.
+    pub memory_pressure_permille: Option<u32>,
+    /// Whether it runs at its own CPU limit. No other node would give it more.
+    pub is_at_limit: bool,
+    /// Memory without inactive page cache, as `kubectl top` shows it.
+    pub working_set_bytes: u64,
+    /// Memory without any page cache: what the kernel can only free by killing.
+    pub unreclaimable_bytes: u64,
+}
+
+/// What a node's tasks, and everything else on it, have used since its last report.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeUsage {
+    /// The tasks that have run for the whole interval.
+    pub tasks: BTreeMap<TaskId, TaskUsage>,
+    /// What other processes take of the capacity that the node offers.
+    pub other: TaskUsage,
+}
+
+impl NodeUsage {
+    /// Scales down what is more than the node has.
+    pub fn clamp(&mut self, capacity: Amounts) {
+        self.clamp_field(capacity.cpu_millis, |usage| &mut usage.cpu_millis);
+        self.clamp_field(capacity.memory_bytes, |usage| &mut usage.working_set_bytes);
+        self.clamp_field(capacity.memory_bytes, |usage| &mut usage.unreclaimable_bytes);
+    }
+
+    fn clamp_field(&mut self, most: u64, field: fn(&mut TaskUsage) -> &mut u64) {
+        let mut all: Vec<&mut u64> = self.tasks.values_mut().chain([&mut self.other]).map(field).collect();
+        let sum: u128 = all.iter().map(|value| u128::from(**value)).sum();
+        for value in all.iter_mut().filter(|_| sum > u128::from(most)) {
+            **value = u64::try_from(u128::from(**value) * u128::from(most) / sum).unwrap_or(most);
+        }
+    }
+
+    /// The CPU and the memory of everything on the node.
+    pub fn total(&self) -> TaskUsage {
+        let sum = |of: fn(&TaskUsage) -> u64| {
+            self.tasks.values().map(of).fold(of(&self.other), u64::saturating_add)
+        };
+        let (cpu_millis, working_set_bytes) = (sum(|one| one.cpu_millis), sum(|one| one.working_set_bytes));
+        TaskUsage {
+            cpu_millis,
+            working_set_bytes,
+            unreclaimable_bytes: sum(|one| one.unreclaimable_bytes),
+            ..self.other
+        }
+    }
+
+    /// Whether the node's CPUs are fully used.
+    pub fn is_saturated(&self, capacity: Amounts) -> bool {
+        self.total().cpu_millis as f32 >= SATURATED * capacity.cpu_millis as f32
+    }
+}
+
+/// The histories of one node's tasks, and of everything else on it.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct UsageHistories {
+    /// By task.
+    pub tasks: BTreeMap<TaskId, History>,
+    /// The history of [`NodeUsage::other`].
+    pub other: Option<History>,
+}
+
+impl UsageHistories {
+    /// The last samples, as a report.
+    pub fn last(&self) -> NodeUsage {
+        let tasks = self.tasks.iter().map(|(task, history)| (task.clone(), history.last));
+        NodeUsage {
+            tasks: tasks.collect(),
+            other: self.other.as_ref().map(|other| other.last).unwrap_or_default(),
+        }
+    }
+
+    /// Adds a node's report.
+    pub fn record(&mut self, usage: &NodeUsage, capacity: Amounts, now_ms: u64) {
+        let is_saturated = usage.is_saturated(capacity);
+        for (task, used) in &usage.tasks {
+            let history = self.tasks.entry(task.clone()).or_insert_with(|| History::before(now_ms));
+            history.record(*used, is_saturated, now_ms);
+        }
+        self.other.get_or_insert_with(|| History::before(now_ms)).record(usage.other, false, now_ms);
+    }
+}
+
+/// One task's usage over the last three hours.
+#[derive(Debug, Clone, PartialEq)]
+pub struct History {
+    /// Demand in cores, newest first. Slots are aligned to the wall clock, so that tasks' slots can be added.
+    fine: [f32; FINE_SLOTS],
+    coarse: [f32; COARSE_SLOTS],
+    /// The time of the last sample, in Unix milliseconds.
+    at_ms: u64,
+    /// How much time the history covers.
+    pub span_ms: u64,
+    /// The last sample.
+    pub last: TaskUsage,
+    /// How fast `unreclaimable_bytes` grew before the last sample.
+    pub growth_bytes_per_s: u64,
+    /// The largest working set of about the last three hours.
+    pub peak_bytes: u64,
+    peak_at_ms: u64,
+}
+
+impl History {
+    /// An empty history, for a first sample at this time.
+    pub fn before(now_ms: u64) -> History {
+        History::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
+    }
+
+    /// A history that another daemon has kept, as [`History::slots`] gives it. Missing slots are zero.
+    pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> History {
+        let cores = |at: usize| cpu_millis.get(at).map_or(0.0, |millis| *millis as f32 / 1000.0);
+        History {
+            fine: std::array::from_fn(cores),
+            coarse: std::array::from_fn(|at| cores(FINE_SLOTS + at)),
+            at_ms,
+            span_ms: span_ms.min(HISTORY_MS),
+            last: TaskUsage::default(),
+            growth_bytes_per_s: 0,
+            peak_bytes,
+            peak_at_ms: at_ms,
+        }
+    }
+
+    /// All slots, in thousandths of a CPU.
+    pub fn slots(&self) -> Vec<u32> {
+        let millis = |cores: &f32| u32::try_from(millis(*cores)).unwrap_or(u32::MAX);
+        self.fine.iter().chain(&self.coarse).map(millis).collect()
+    }
+
+    /// Cuts down what a task can't have wanted on a node of this size.
+    pub fn clamp(&mut self, capacity: Amounts) {
+        let most = UNMET_DEMAND * capacity.cpu_millis as f32 / 1000.0;
+        self.fine.iter_mut().chain(&mut self.coarse).for_each(|cores| *cores = cores.min(most));
+        self.peak_bytes = self.peak_bytes.min(capacity.memory_bytes);
+    }
+
+    /// Adds what the task has used since the last sample. `is_saturated` is [`NodeUsage::is_saturated`].
+    pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
+        let waits = usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
+        let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND } else { 1.0 };
+        let cores = factor * usage.cpu_millis as f32 / 1000.0;
+        fill(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
+        fill(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
+        let elapsed_ms = now_ms.saturating_sub(self.at_ms);
+        if self.last.unreclaimable_bytes > 0 {
+            let grown = usage.unreclaimable_bytes.saturating_sub(self.last.unreclaimable_bytes);
+            self.growth_bytes_per_s = grown.saturating_mul(1000) / elapsed_ms.max(1000);
+        }
+        if usage.working_set_bytes >= self.peak_bytes || now_ms.saturating_sub(self.peak_at_ms) > HISTORY_MS {
+            (self.peak_bytes, self.peak_at_ms) = (usage.working_set_bytes, now_ms);
+        }
+        (self.at_ms, self.span_ms, self.last) = (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
+    }
+
+    /// Demand over time, as of now. The time before the history's start is taken to be like its mean.
+    pub fn series(&self, now_ms: u64) -> Series {
+        let known = self.known_slots();
+        let (mean_cores, missed) = (mean(known), slots_between(self.at_ms.saturating_sub(1), now_ms));
+        let (mut series, count) = ([mean_cores; SAMPLES], known.len().min(COARSE_SLOTS - missed));
+        (series[0], series[1]) = (self.half_minute(0), self.half_minute(1));
+        series[2..][..missed].fill(known[0]);
+        series[2 + missed..][..count].copy_from_slice(&known[..count]);
+        series
+    }
+
+    /// The mean of the last half minute before the last sample, or of the one before that.
+    fn half_minute(&self, nth: usize) -> f32 {
+        // The part of the running slot that is still to come is filled in from the slot before; see `fill`.
+        let ahead = (self.at_ms.next_multiple_of(FINE_SLOT_MS) - self.at_ms) as f32 / FINE_SLOT_MS as f32;
+        let (slots, overlap) = (&self.fine[3 * nth..], self.fine[if nth == 0 { 1 } else { 3 }]);
+        ((slots[0] + slots[1] + slots[2] + ahead * (slots[3] - overlap)) / 3.0).max(0.0)
+    }
+
+    /// The demand that nine tenths of all five-minute periods stayed within, in thousandths of a CPU.
+    pub fn usual_peak_millis(&self) -> u64 {
+        let mut known = self.known_slots().to_vec();
+        // The oldest slot is incomplete.
+        known.truncate(known.len().max(2) - 1);
+        known.sort_by(f32::total_cmp);
+        millis(known[known.len() * 9 / 10])
+    }
+
+    fn known_slots(&self) -> &[f32] {
+        let count = slots_between(self.at_ms.saturating_sub(self.span_ms), self.at_ms) + 1;
+        &self.coarse[..count.min(COARSE_SLOTS)]
+    }
+}
+
+/// Cores as thousandths of a CPU.
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+pub fn millis(cores: f32) -> u64 {
+    (cores * 1000.0).round() as u64
+}
+
+/// How many coarse slots start after `from_ms` and before `to_ms`.
+fn slots_between(from_ms: u64, to_ms: u64) -> usize {
+    let count = (to_ms.saturating_sub(1) / COARSE_SLOT_MS).saturating_sub(from_ms / COARSE_SLOT_MS);
+    usize::try_from(count).unwrap_or(usize::MAX).min(COARSE_SLOTS)
+}
+
+fn mean(values: &[f32]) -> f32 {
+    values.iter().sum::<f32>() / values.len() as f32
+}
+
+/// Records a value for a period. A new slot starts out like the one before it, and is the exact mean when its time is over. So a
+/// short spike at the start of a slot weighs no more than one at its end.
+fn fill(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f32) {
+    let mut at_ms = period.start.max(period.end.saturating_sub(slot_ms * (slots.len() as u64 + 1)));
+    while at_ms < period.end {
+        if at_ms.is_multiple_of(slot_ms) {
+            slots.copy_within(..slots.len() - 1, 1);
+        }
+        let end_ms = period.end.min((at_ms / slot_ms + 1) * slot_ms);
+        slots[0] = (slots[0] + (value - slots[1]) * (end_ms - at_ms) as f32 / slot_ms as f32).max(0.0);
+        at_ms = end_ms;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn using(cpu_millis: u64) -> TaskUsage {
+        TaskUsage { cpu_millis, cpu_pressure_permille: Some(0), ..TaskUsage::default() }
+    }
+
+    fn newest(history: &History, now_ms: u64) -> Vec<u64> {
+        history.series(now_ms)[..5].iter().copied().map(millis).collect()
+    }
+
+    #[test]
+    fn slots_hold_means_whatever_the_interval_of_the_samples() {
+        for interval_ms in [2_000, 10_000, 300_000] {
+            let mut history = History::before(0);
+            for now_ms in (1..=600_000 / interval_ms).map(|nth| nth * interval_ms) {
+                history.record(using(if now_ms <= 300_000 { 1000 } else { 3000 }), false, now_ms);
+            }
+            assert_eq!(newest(&history, 600_000), [3000, 3000, 3000, 1000, 2000]);
+            assert_eq!(newest(&history, 600_001), [3000, 3000, 3000, 3000, 1000]);
+            let copy = History::from_slots(&history.slots(), history.span_ms, 0, 600_000);
+            assert_eq!(newest(&copy, 600_000), newest(&history, 600_000));
+        }
+    }
+
+    #[test]
+    fn a_short_spike_weighs_little() {
+        let mut history = History::before(0);
+        history.record(using(0), false, 300_000);
+        history.record(using(3000), false, 310_000);
+        assert_eq!(newest(&history, 310_000), [1000, 0, 100, 0, 50]);
+        // Samples aren't aligned with the slots.
+        for (now_ms, cpu_millis) in [(401_000, 0), (411_000, 3000)] {
+            history.record(using(cpu_millis), false, now_ms);
+        }
+        assert_eq!(newest(&history, 411_000)[..2], [1000, 0]);
+    }
+
+    #[test]
+    fn only_waiting_on_a_saturated_node_raises_demand() {
+        let waiting = TaskUsage { cpu_pressure_permille: Some(500), ..using(1000) };
+        for (usage, is_saturated, demand) in [
+            (waiting, true, 1050),
+            (waiting, false, 1000),
+            (using(1000), true, 1000),
+            (TaskUsage { is_at_limit: true, ..waiting }, true, 1000),
+        ] {
+            let mut history = History::before(0);
+            history.record(usage, is_saturated, 300_000);
+            assert_eq!(newest(&history, 300_000)[0], demand, "{usage:?}");
+        }
+    }
+
+    #[test]
+    fn absurd_usage_is_scaled_down_to_the_capacity() {
+        let tasks = ["a-0", "b-0"].map(|task| (task.parse().unwrap(), using(u64::MAX)));
+        let mut usage = NodeUsage { tasks: tasks.into(), other: using(0) };
+        usage.clamp(Amounts { cpu_millis: 4000, ..Amounts::default() });
+        assert!(usage.tasks.values().all(|task| task.cpu_millis == 2000));
+    }
+}

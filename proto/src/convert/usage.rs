@@ -1,0 +1,82 @@
+//! Measured usage. Nothing here is refused: an entry whose name is no task's is left out, and the receiver clamps the numbers.
+
+use crate::v1 as wire;
+use dray_model::TaskId;
+use dray_model::usage::{History, NodeUsage, TaskUsage, UsageHistories};
+
+impl From<TaskUsage> for wire::TaskUsage {
+    fn from(usage: TaskUsage) -> Self {
+        wire::TaskUsage {
+            cpu_millis: usage.cpu_millis,
+            cpu_pressure_permille: usage.cpu_pressure_permille,
+            memory_pressure_permille: usage.memory_pressure_permille,
+            at_limit: usage.is_at_limit,
+            working_set_bytes: usage.working_set_bytes,
+            unreclaimable_bytes: usage.unreclaimable_bytes,
+        }
+    }
+}
+
+impl From<wire::TaskUsage> for TaskUsage {
+    fn from(usage: wire::TaskUsage) -> Self {
+        TaskUsage {
+            cpu_millis: usage.cpu_millis,
+            cpu_pressure_permille: usage.cpu_pressure_permille.map(|share| share.min(1000)),
+            memory_pressure_permille: usage.memory_pressure_permille.map(|share| share.min(1000)),
+            is_at_limit: usage.at_limit,
+            working_set_bytes: usage.working_set_bytes,
+            unreclaimable_bytes: usage.unreclaimable_bytes,
+        }
+    }
+}
+
+impl From<&NodeUsage> for wire::UsageReport {
+    fn from(usage: &NodeUsage) -> Self {
+        let tasks = usage.tasks.iter().map(|(task, usage)| (task.to_string(), (*usage).into()));
+        wire::UsageReport { tasks: tasks.collect(), other: Some(usage.other.into()), histories: None }
+    }
+}
+
+impl From<&wire::UsageReport> for NodeUsage {
+    fn from(report: &wire::UsageReport) -> Self {
+        let tasks =
+            report.tasks.iter().filter_map(|(task, usage)| Some((task.parse().ok()?, (*usage).into())));
+        NodeUsage { tasks: tasks.collect(), other: report.other.unwrap_or_default().into() }
+    }
+}
+
+/// Histories as a message.
+pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
+    let one = |history: &History| wire::UsageHistory {
+        cpu_millis: history.slots(),
+        span_ms: history.span_ms,
+        peak_bytes: history.peak_bytes,
+        growth_bytes_per_s: history.growth_bytes_per_s,
+    };
+    let tasks = histories.tasks.iter().map(|(task, history)| (task.to_string(), one(history)));
+    wire::UsageHistories { tasks: tasks.collect(), other: histories.other.as_ref().map(one) }
+}
+
+/// Histories from a message that arrives at `now_ms`.
+pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> UsageHistories {
+    let one = |one: &wire::UsageHistory| {
+        let mut history = History::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
+        history.growth_bytes_per_s = one.growth_bytes_per_s;
+        history
+    };
+    let named = |(task, history): (&String, _)| Some((task.parse::<TaskId>().ok()?, one(history)));
+    UsageHistories {
+        tasks: histories.tasks.iter().filter_map(named).collect(),
+        other: histories.other.as_ref().map(one),
+    }
+}
+
+/// A report with the histories that led up to it.
+pub fn report_with_histories(histories: &UsageHistories) -> wire::UsageReport {
+    wire::UsageReport { histories: Some(histories_to_wire(histories)), ..(&histories.last()).into() }
+}
+
+/// A report that arrives at `now_ms`, and its histories.
+pub fn report_from_wire(report: &wire::UsageReport, now_ms: u64) -> (NodeUsage, UsageHistories) {
+    (report.into(), report.histories.as_ref().map(|all| histories_from_wire(all, now_ms)).unwrap_or_default())
+}

@@ -1,0 +1,60 @@
+//! The balancer's settings, and preemption.
+
+use super::{overtaken, tasks};
+use crate::command::Preemption;
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
+use dray_model::event::Level;
+use dray_model::validate::Violation;
+use dray_model::{Desired, TaskId};
+
+pub(super) fn configure(
+    state: &mut State,
+    mode: Option<BalancerMode>,
+    eagerness: Option<u32>,
+    quiet_hours: Option<&[QuietHours]>,
+) -> Result<Reply, Refusal> {
+    let old = state.balancer();
+    let new = BalancerSettings {
+        mode: mode.unwrap_or(old.mode),
+        eagerness: eagerness.unwrap_or(old.eagerness),
+        quiet_hours: quiet_hours.map_or(old.quiet_hours.as_ref(), <[_]>::first).cloned(),
+    };
+    let range = BalancerSettings::EAGERNESS;
+    if !range.contains(&new.eagerness) {
+        let problem = format!("use {} to {}", range.start(), range.end());
+        return Err(Refusal::Invalid { violations: vec![Violation { field: "eagerness".into(), problem }] });
+    }
+    if new != *old {
+        let quiet = new.quiet_hours.as_ref().map_or("none".into(), ToString::to_string);
+        let message = format!("mode: {}, eagerness: {}, quiet hours: {quiet}", new.mode, new.eagerness);
+        state.event(Level::Info, "cluster/balancer".into(), "Configured", message);
+        state.set_balancer(new);
+    }
+    Ok(Reply::Done)
+}
+
+/// Stops all victims or none. They stay wanted, and are placed again wherever there is capacity.
+pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Reply, Refusal> {
+    let Preemption { pending, node, victims } = preemption;
+    let priority = |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
+    let gives_way = |id: &TaskId| {
+        let runs = state
+            .task(id)
+            .is_some_and(|task| task.desired == Desired::Run && task.node.as_ref() == Some(node));
+        runs && priority(id) < priority(pending)
+    };
+    if !(state.task(pending).is_some_and(|task| state.is_waiting(task)) && victims.iter().all(gives_way)) {
+        return Err(overtaken(format!("{pending} needs capacity on {node}")));
+    }
+    for victim in victims {
+        let message = format!(
+            "{pending} has a higher priority and needs its capacity on {node}; no migration would free enough"
+        );
+        state.event(Level::Warning, format!("task/{victim}"), "Preempted", message);
+        tasks::stop(state, victim)?;
+    }
+    Ok(Reply::Done)
+}

@@ -1,0 +1,129 @@
+//! Scales services by their CPU usage, with the formula of Kubernetes' HorizontalPodAutoscaler:
+//! `replicas = ceil(total usage / target)`, unless the mean is within a tenth of the target.
+
+use super::relief::cores;
+use crate::command::Op;
+use crate::load::Loads;
+use crate::state::State;
+use dray_model::placement::Autoscaling;
+use dray_model::usage::millis;
+use dray_model::{Task, Workload, WorkloadName};
+use std::collections::BTreeMap;
+
+/// A task's usage counts once it has run for this long. Before that its last half minute includes its start.
+const WARM_UP_MS: u64 = 60_000;
+/// One task counts for at most so many times the target, so that one runaway or one lying node can't scale a service alone.
+const SHARE_MAX: u64 = 4;
+/// How far the mean may be from the target without scaling, in percent.
+const TOLERANCE_PERCENT: u64 = 10;
+
+/// Remembers since when workloads have wanted fewer replicas. A new leader starts the delay again.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Autoscaler {
+    /// Since when, and the most that was wanted since.
+    low: BTreeMap<WorkloadName, (u64, u32)>,
+}
+
+impl Autoscaler {
+    pub(super) fn plan(&mut self, state: &State, loads: &Loads, now_ms: u64) -> Vec<Op> {
+        let (was_low, mut ops) = (std::mem::take(&mut self.low), Vec::new());
+        for workload in
+            state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting && w.rollout.is_none())
+        {
+            let Some(policy) = &workload.spec.autoscaling else { continue };
+            let usage = warm_usage(state, loads, workload, now_ms);
+            let present = workload.spec.replicas;
+            let is_above = present > policy.max_replicas;
+            let mut replicas = policy.clamp(if is_above { present } else { wanted(policy, present, &usage) });
+            if replicas < present && !is_above {
+                let (since_ms, most) = was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
+                replicas = replicas.max(most).min(present);
+                if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis() {
+                    self.low.insert(workload.name.clone(), (since_ms, replicas));
+                    continue;
+                }
+            }
+            if replicas != present {
+                let total = cores(usage.iter().map(|millis| *millis as f32).sum::<f32>() / 1000.0);
+                let (count, target) = (usage.len(), policy.target_cpu);
+                let bound = if replicas == policy.max_replicas {
+                    " (maxReplicas)"
+                } else if replicas == policy.min_replicas {
+                    " (minReplicas)"
+                } else {
+                    ""
+                };
+                let tasks = if count == 1 { "task uses" } else { "tasks use" };
+                let reason = format!(
+                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total}, the target is {target} each"
+                );
+                ops.push(Op::Autoscale {
+                    name: workload.name.clone(),
+                    etag: workload.etag.clone(),
+                    replicas,
+                    reason,
+                });
+            }
+        }
+        ops
+    }
+}
+
+/// The usage of each task that is ready, measured and past its start, in thousandths of a CPU.
+fn warm_usage(state: &State, loads: &Loads, workload: &Workload, now_ms: u64) -> Vec<u64> {
+    let is_warm = |task: &&Task| {
+        task.observed.is_ready() && now_ms >= task.observed.turned_ms.saturating_add(WARM_UP_MS)
+    };
+    let measured = state.wanted_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
+    measured.filter(|task| task.span_ms >= WARM_UP_MS / 2).map(|task| millis(task.demand.cpu[0])).collect()
+}
+
+/// Tasks without usage count as idle when scaling up, and as busy when scaling down. One step at most doubles, or adds four.
+fn wanted(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
+    let (target, used) = (
+        u128::from(policy.target_cpu.0.max(1)),
+        usage
+            .iter()
+            .map(|one| u128::from(*one.min(&policy.target_cpu.0.saturating_mul(SHARE_MAX))))
+            .sum::<u128>(),
+    );
+    let assumed = used + target * u128::from(replicas).saturating_sub(usage.len() as u128);
+    let bound = |percent: u64| target * u128::from(replicas) * u128::from(percent) / 100;
+    let needed = |total: u128| u32::try_from(total.div_ceil(target)).unwrap_or(u32::MAX);
+    if used > bound(100 + TOLERANCE_PERCENT) {
+        needed(used).min(replicas.saturating_add(replicas.max(4)))
+    } else if assumed < bound(100 - TOLERANCE_PERCENT) {
+        needed(assumed)
+    } else {
+        replicas
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::CpuMillis;
+    use std::time::Duration;
+
+    #[test]
+    fn replicas_follow_usage() {
+        let policy = Autoscaling {
+            min_replicas: 1,
+            max_replicas: 99,
+            target_cpu: CpuMillis(500),
+            scale_down_delay: Duration::ZERO,
+        };
+        for (replicas, usage, expected) in [
+            (2, &[540, 540][..], 2),
+            (2, &[900, 900], 4),
+            (2, &[9000, 9000], 6),
+            (4, &[900, 900], 4),
+            (4, &[u64::MAX, 0, 0, 0], 4),
+            (4, &[100, 100, 100, 100], 1),
+            (4, &[100, 100], 3),
+            (4, &[], 4),
+        ] {
+            assert_eq!(wanted(&policy, replicas, usage), expected, "{replicas} replicas use {usage:?}");
+        }
+    }
+}

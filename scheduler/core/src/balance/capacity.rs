@@ -1,0 +1,230 @@
+//! Makes capacity for pending tasks: by migrating others if that helps, and else by stopping tasks of a lower priority.
+
+use super::planner::{EFFORT, Planner};
+use super::rules::evict;
+use crate::command::Preemption;
+use crate::place::{Constraints, When};
+use crate::plan::{by_priority, due};
+use crate::refusal::Obstacle;
+use crate::state::{Claim, State};
+use dray_model::{Desired, Node, Task, TaskPhase};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// How many pending tasks a round looks at: of each workload, and in all.
+const STUCK_MAX: usize = 16;
+/// How many nodes are tried for one pending task.
+const NODES_TRIED: usize = 8;
+/// The most tasks that give way to one.
+const DISPLACED_MAX: usize = 8;
+/// How long a task waits before anything is stopped for it: a node may be on its way back, or a migration become possible.
+const PREEMPTION_DELAY_MS: u64 = 20_000;
+/// The same where one round can't try all nodes.
+pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
+
+pub(super) fn make_capacity(planner: &mut Planner<'_>) {
+    let (state, stuck) = (planner.state, stuck(planner));
+    let mut stuck = planner.rotated(stuck, 4);
+    stuck.truncate(STUCK_MAX);
+    stuck.sort_by_key(|(task, _)| Reverse(priority(state, task)));
+    for (task, constraints) in stuck {
+        // What is left of the effort must be enough to tell that no migration helps.
+        if planner.is_done() || planner.effort < EFFORT / 2 {
+            return;
+        }
+        let nodes = crowded(planner, &constraints);
+        let waited_ms = planner.now_ms.saturating_sub(task.observed.since_ms);
+        // A migration that nobody will start doesn't help.
+        if planner.only_suggests()
+            && waited_ms >= PREEMPTION_DELAY_MS
+            && by_preemption(planner, task, &constraints, &nodes)
+        {
+            continue;
+        }
+        if by_migration(planner, task, &constraints, &nodes) {
+            continue;
+        }
+        // In a large cluster each round tries other nodes, so more rounds have to fail.
+        let is_certain = !planner.is_done() && nodes.len() <= NODES_TRIED;
+        if waited_ms >= if is_certain { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS } {
+            by_preemption(planner, task, &constraints, &nodes);
+        }
+    }
+}
+
+fn priority(state: &State, task: &Task) -> i32 {
+    state.workload(&task.id.workload).map_or(0, |workload| workload.spec.priority)
+}
+
+/// The tasks for which there is no capacity, and none is about to be freed. Of tasks with the same needs only the first.
+fn stuck<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
+    let (state, room) = (planner.state, &mut planner.room);
+    room.remove_stopping();
+    let mut stuck = Vec::new();
+    for workload in by_priority(state) {
+        let mut knows_common = false;
+        for (task, needs) in due(state, workload).take(STUCK_MAX) {
+            let is_common = needs.home.is_none();
+            if is_common && knows_common {
+                continue;
+            }
+            let constraints = Constraints::new(room, &workload.name, needs);
+            let fits = state.nodes().values().any(|node| constraints.check(room, node, When::Now).is_ok());
+            if !fits && constraints.hold(room).is_some() {
+                continue;
+            }
+            knows_common |= is_common;
+            stuck.extend((!fits).then_some((task, constraints)));
+        }
+    }
+    stuck
+}
+
+/// The nodes on which only other tasks are in the way, the least reserved first.
+fn crowded<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
+    let room = &planner.room;
+    let is_large_enough = |node: &Node| {
+        let offered = &node.about.capabilities.counted;
+        let has = |(name, amount)| offered.get(name).unwrap_or(&0) >= amount;
+        constraints.needs.amounts.fits(node.about.room()) && constraints.needs.counted.iter().all(has)
+    };
+    let is_crowded = |node: &&Node| {
+        let obstacle = constraints.check(room, node, When::AfterDepartures).err();
+        planner.may_use(&node.name)
+            && is_large_enough(node)
+            && constraints.check_company(room, node).is_ok()
+            && obstacle.as_ref().and_then(shortfall).is_some()
+    };
+    let mut nodes: Vec<&Node> = planner.state.nodes().values().filter(is_crowded).collect();
+    nodes
+        .sort_by_cached_key(|node| room.taken(&node.name, When::AfterDepartures).permille(node.about.room()));
+    planner.spend(planner.state.nodes().len() / 2);
+    nodes
+}
+
+fn by_migration<'a>(
+    planner: &mut Planner<'a>,
+    pending: &Task,
+    constraints: &Constraints,
+    nodes: &[&'a Node],
+) -> bool {
+    // The most promising nodes, and some others in turn.
+    let (first, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
+    for node in first.iter().chain(&planner.rotated(rest.to_vec(), NODES_TRIED / 2)).take(NODES_TRIED) {
+        let reason =
+            format!("capacity: {} is pending, and fits on {} without this task", pending.id, node.name);
+        let mut trial = planner.clone();
+        let fits = vacate(&mut trial, constraints, node, |trial, task| {
+            !trial.is_done() && evict(trial, task, &reason).is_ok()
+        });
+        planner.effort = trial.effort;
+        if fits {
+            *planner = trial;
+            return true;
+        }
+    }
+    false
+}
+
+/// Chooses the node on which the least important tasks, and of those the fewest, have to stop.
+fn by_preemption<'a>(
+    planner: &mut Planner<'a>,
+    pending: &Task,
+    constraints: &Constraints,
+    nodes: &[&'a Node],
+) -> bool {
+    let (state, own) = (planner.state, priority(planner.state, pending));
+    if state.workloads().values().all(|workload| workload.spec.priority >= own) {
+        return false;
+    }
+    let gives_way = |task: &Task| {
+        // It would start again beside its volumes, whatever the rules say.
+        let comes_back =
+            constraints.avoids(&task.id.workload) && state.carried_volumes(&task.id).next().is_some();
+        priority(state, task) < own && task.migration.is_none() && !state.is_seated(task) && !comes_back
+    };
+    let attempt = |node: &'a Node, ceiling: i32| {
+        let (mut trial, mut victims) = (planner.clone(), Vec::new());
+        let fits = vacate(&mut trial, constraints, node, |trial, task| {
+            let stops = gives_way(task) && priority(state, task) <= ceiling && trial.spares.take(task);
+            if stops {
+                trial.touched.insert(&task.id);
+                trial.room.remove(task);
+                victims.push(task.id.clone());
+            }
+            stops
+        });
+        fits.then_some((ceiling, victims, node, trial))
+    };
+    let on_node = |node: &&'a Node| {
+        let ceilings: BTreeSet<i32> = state
+            .tasks_on(&node.name)
+            .filter(|task| gives_way(task))
+            .map(|task| priority(state, task))
+            .collect();
+        ceilings.into_iter().find_map(|ceiling| attempt(node, ceiling))
+    };
+    let hopeful = nodes.iter().filter(|node| state.tasks_on(&node.name).any(gives_way));
+    let trials = hopeful.take(8 * NODES_TRIED).filter_map(on_node).take(NODES_TRIED);
+    let Some((_, victims, node, trial)) =
+        trials.min_by_key(|(ceiling, victims, ..)| (*ceiling, victims.len()))
+    else {
+        return false;
+    };
+    *planner = trial;
+    planner.plan.preemptions.push(Preemption {
+        pending: pending.id.clone(),
+        node: node.name.clone(),
+        victims,
+    });
+    true
+}
+
+/// Removes tasks from a node until the pending task fits, and keeps the capacity for it. The smallest task that is enough goes
+/// first, or else the largest.
+fn vacate<'a>(
+    planner: &mut Planner<'a>,
+    constraints: &Constraints,
+    node: &'a Node,
+    mut remove: impl FnMut(&mut Planner<'a>, &'a Task) -> bool,
+) -> bool {
+    let state = planner.state;
+    for removed in 0..=DISPLACED_MAX {
+        let Err(obstacle) = constraints.check(&planner.room, node, When::AfterDepartures) else {
+            constraints.take(&mut planner.room, &node.name);
+            return removed > 0;
+        };
+        let Some((missing, frees)) = shortfall(&obstacle) else { return false };
+        let is_there = |task: &&Task| {
+            let has_ended = matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited);
+            task.desired == Desired::Run && !has_ended && !planner.touched.contains(&task.id)
+        };
+        let tasks = state.tasks_on(&node.name).filter(is_there).map(|task| (task, frees(state.claim(task))));
+        let mut tasks: Vec<_> = tasks.filter(|(_, freed)| *freed > 0).collect();
+        tasks.sort_by_key(|(task, freed)| (*freed < missing, freed.abs_diff(missing), priority(state, task)));
+        if !tasks.into_iter().any(|(task, _)| remove(planner, task)) {
+            return false;
+        }
+    }
+    false
+}
+
+/// How much of something a task frees when it leaves.
+type Frees<'o> = Box<dyn Fn(Claim<'_>) -> u64 + 'o>;
+
+/// How much is missing, if the departure of tasks can remove an obstacle.
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other obstacles belong to the node")]
+fn shortfall(obstacle: &Obstacle) -> Option<(u64, Frees<'_>)> {
+    Some(match obstacle {
+        Obstacle::Cpu { needs, free } => (needs.0 - free.0, Box::new(|claim| claim.amounts.cpu_millis)),
+        Obstacle::Memory { needs, free } => (needs.0 - free.0, Box::new(|claim| claim.amounts.memory_bytes)),
+        Obstacle::Pids { needs, free } => (needs - free, Box::new(|claim| claim.amounts.pids)),
+        Obstacle::Counted { resource, needs, free } => {
+            (needs - free, Box::new(|claim| claim.counted.get(resource).copied().unwrap_or(0)))
+        }
+        Obstacle::AntiAffinity { workload } => {
+            (1, Box::new(move |claim| (claim.workload == workload).into()))
+        }
+        _ => return None,
+    })
+}

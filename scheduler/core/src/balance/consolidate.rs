@@ -1,0 +1,148 @@
+//! Mode `consolidate`: each node in use costs a rent. So an empty node is taken into use only if that saves more than the rent, and
+//! a node is emptied, wholly or not at all, if the others can carry its tasks for less.
+
+use super::planner::Planner;
+use super::relief::{contended, relieve_onto};
+use crate::load::{KNEE, NodeLoad};
+use crate::place::When;
+use dray_model::resources::Amounts;
+use dray_model::usage::millis;
+use dray_model::{Node, Task, TaskPhase};
+use std::cmp::Reverse;
+
+/// The rent, as a share of the node's cores.
+const RENT: f32 = 0.04;
+/// The nodes that take an emptied node's tasks are judged by a knee that is so much lower, so that no ripple undoes it.
+const MARGIN: f32 = 0.2;
+/// An emptied node is expected to stay empty for so many payback times of an ordinary migration: four hours.
+const STAY: f32 = 24.0;
+/// Tasks are packed only when their load has been seen for this long.
+const MEASURED_MIN_MS: u64 = 300_000;
+/// How many nodes one round tries to empty.
+const NODES_TRIED: usize = 3;
+
+pub(super) fn consolidate(planner: &mut Planner<'_>) {
+    while !planner.is_done() && wake(planner) {}
+    while !planner.is_done() && !planner.is_quiet && empty_one(planner) {}
+}
+
+/// The open nodes with recent usage that are in use, or that aren't.
+fn nodes<'a>(planner: &mut Planner<'a>, in_use: bool) -> Vec<(&'a Node, NodeLoad)> {
+    planner.spend(planner.state.nodes().len() / 2);
+    let open = planner
+        .state
+        .nodes()
+        .values()
+        .filter(|node| node.is_open() && planner.room.is_in_use(&node.name) == in_use);
+    open.filter_map(|node| Some((node, *planner.room.load(&node.name)?))).collect()
+}
+
+/// Takes an empty node into use, trying the largest first.
+fn wake(planner: &mut Planner<'_>) -> bool {
+    let sources = contended(planner);
+    if sources.is_empty() {
+        return false;
+    }
+    let mut empty = nodes(planner, false);
+    empty.sort_by_key(|(node, _)| Reverse(node.about.capacity.cpu_millis));
+    // Of equal nodes one is enough to try.
+    empty.dedup_by_key(|(node, _)| (node.about.capacity.cpu_millis, &node.about.labels, &node.taints));
+    empty.into_iter().take(8).any(|(node, load)| {
+        let mut trial = planner.clone();
+        let pays = relieve_onto(&mut trial, &sources, &[node]) > RENT * load.cores;
+        conclude(planner, trial, pays)
+    })
+}
+
+/// Keeps a trial if it has succeeded. Its effort is spent either way.
+fn conclude<'a>(planner: &mut Planner<'a>, trial: Planner<'a>, succeeded: bool) -> bool {
+    planner.effort = trial.effort;
+    if succeeded {
+        *planner = trial;
+    }
+    succeeded
+}
+
+/// Empties one of the smallest and least loaded nodes.
+fn empty_one(planner: &mut Planner<'_>) -> bool {
+    let mut in_use = nodes(planner, true);
+    in_use.sort_by_cached_key(|(node, load)| (node.about.capacity.cpu_millis, load.permille()));
+    let mut tried = 0;
+    for &(node, load) in &in_use {
+        if tried == NODES_TRIED || planner.is_done() {
+            break;
+        }
+        let Some(tasks) = all_movable(planner, node) else { continue };
+        tried += 1;
+        let mut trial = planner.clone();
+        let others: Vec<&Node> =
+            in_use.iter().map(|(other, _)| *other).filter(|other| other.name != node.name).collect();
+        let is_empty =
+            empty(&mut trial, (node, &load), &tasks, &others).is_some() && survives_a_loss(&trial, &others);
+        if conclude(planner, trial, is_empty) {
+            return true;
+        }
+    }
+    false
+}
+
+/// The tasks that keep a node in use, the largest first, if all of them can leave and none is on its way there.
+fn all_movable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
+    let (state, loads) = (planner.state, planner.room.loads());
+    let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
+        || state.migrations().values().any(|m| m.is_undecided() && m.target == node.name);
+    let is_live = |task: &&Task| {
+        !matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited) && !state.is_seated(task)
+    };
+    let mut tasks: Vec<&Task> = state.tasks_on(&node.name).filter(is_live).collect();
+    tasks.sort_by_cached_key(|task| Reverse(millis(planner.room.demand(task).mean_cores())));
+    let is_known =
+        |task: &Task| loads.task(&task.id).is_some_and(|measured| measured.span_ms >= MEASURED_MIN_MS);
+    (!is_target && tasks.iter().all(|task| is_known(task) && planner.movable(task).is_ok())).then_some(tasks)
+}
+
+fn empty<'a>(
+    planner: &mut Planner<'a>,
+    (source, load): (&Node, &NodeLoad),
+    tasks: &[&'a Task],
+    others: &[&'a Node],
+) -> Option<()> {
+    let mut budget = RENT * load.cores;
+    for &task in tasks {
+        let constraints = planner.movable(task).ok()?;
+        planner.spend(others.len() / 8);
+        let room = &planner.room;
+        let added = |node: &'a Node| {
+            let load = room.load(&node.name).filter(|load| !load.is_saturated)?;
+            let added =
+                load.with(&constraints.demand).cost_above(KNEE - MARGIN) - load.cost_above(KNEE - MARGIN);
+            Some((added, Reverse(load.permille()), node))
+        };
+        let mut targets: Vec<_> = others.iter().copied().filter_map(added).collect();
+        targets.sort_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)));
+        let (added, _, target) = targets.into_iter().find(|(_, _, node)| {
+            constraints.fit(room, node).above_load() <= constraints.fit(room, source).above_load()
+                && constraints.check(room, node, When::Now).is_ok()
+                && planner.accepts(&constraints, node)
+        })?;
+        budget -= added + planner.price(task, load.cores) / STAY;
+        let reason =
+            format!("consolidation: {} is emptied, because the other nodes can carry its tasks", source.name);
+        (budget > 0.0 && planner.migrate(task, &target.name, reason)).then_some(())?;
+    }
+    Some(())
+}
+
+/// Whether these nodes, without their largest, still have the capacity for all of their reservations and their load.
+fn survives_a_loss(planner: &Planner<'_>, nodes: &[&Node]) -> bool {
+    let holds = |of: fn(Amounts) -> u64, used: fn(&NodeLoad) -> f32| {
+        let capacities = nodes.iter().map(|node| of(node.about.capacity) as f32);
+        let left = capacities.clone().sum::<f32>() - capacities.fold(0.0, f32::max);
+        let reserved =
+            nodes.iter().map(|node| of(planner.room.taken(&node.name, When::AfterDepartures).amounts) as f32);
+        let used = nodes.iter().filter_map(|node| planner.room.load(&node.name)).map(used);
+        nodes.len() > 1 && reserved.sum::<f32>().max(used.sum()) <= left
+    };
+    holds(|amounts| amounts.cpu_millis, |load| 1000.0 * load.demand.mean_cores())
+        && holds(|amounts| amounts.memory_bytes, |load| load.demand.memory_bytes)
+}

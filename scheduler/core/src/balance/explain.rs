@@ -1,0 +1,188 @@
+//! Answers `clusterctl why`, from the same plan that the balancer acts on.
+
+use super::capacity::PREEMPTION_DELAY_MAX_MS;
+use super::planner::Planner;
+use super::relief::{cores, percent, why_no_relief};
+use super::rules::{check_own, evict};
+use super::{Trigger, expected_freeze_ms, planned};
+use crate::command::PlannedMigration;
+use crate::load::{Loads, NodeLoad};
+use crate::place::mebibytes;
+use crate::state::State;
+use crate::waiting::reason;
+use dray_model::balancer::BalancerMode;
+use dray_model::usage::History;
+use dray_model::{CpuMillis, MemoryBytes, Node, Quantities, Task};
+use std::cmp::Reverse;
+
+/// One answer: a topic of one word, and a sentence.
+pub type Explanation = (&'static str, String);
+
+/// How many of a node's tasks are explained.
+const TASKS_EXPLAINED: usize = 5;
+/// A history must be this long before requests are recommended from it.
+const RECOMMENDATION_MIN_MS: u64 = 600_000;
+
+/// The requests that would cover a task's usual peak, with a margin of 15 % as Kubernetes' VerticalPodAutoscaler adds.
+pub fn recommended_requests(history: &History) -> Option<Quantities> {
+    let with_margin =
+        |amount: u64, unit: u64| (amount.saturating_mul(115) / 100).max(1).div_ceil(unit) * unit;
+    (history.span_ms >= RECOMMENDATION_MIN_MS).then(|| Quantities {
+        cpu: Some(CpuMillis(with_margin(history.usual_peak_millis(), 10))),
+        memory: Some(MemoryBytes(with_margin(history.peak_bytes, 4 << 20))),
+        pids: None,
+    })
+}
+
+/// Why a task is where it is, and why it stays or leaves.
+pub fn explain_task(state: &State, loads: &Loads, task: &Task, now_ms: u64) -> Vec<Explanation> {
+    let mut planner = planned(state, loads, now_ms, Trigger::Automatic);
+    let node = task.node.as_ref().and_then(|name| state.node(name)).filter(|_| !state.is_vacant(task));
+    let mut all: Vec<Explanation> = past(state, task).collect();
+    match node {
+        None => {
+            let later = || planned(state, loads, now_ms + PREEMPTION_DELAY_MAX_MS, Trigger::Automatic);
+            let remedy = remedy(&planner, task)
+                .or_else(|| {
+                    Some(format!("{}, if nothing else helps within a minute", remedy(&later(), task)?))
+                })
+                .unwrap_or_else(|| {
+                    "the balancer has no further migration or preemption that would make it fit".into()
+                });
+            all.extend([("Waits", reason(state, task)), ("Capacity", remedy)]);
+        }
+        Some(node) => {
+            let usage = loads.task(&task.id).map(|measured| measured.demand);
+            all.extend(usage.map(|usage| {
+                (
+                    "Usage",
+                    format!(
+                        "{}, and {} MiB of memory",
+                        cores(usage.cpu[0]),
+                        mebibytes(usage.memory_bytes).0 >> 20
+                    ),
+                )
+            }));
+            all.push(("Node", format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name)))));
+            all.push(verdict(&mut planner, task, node));
+        }
+    }
+    all.extend(caveat(&planner));
+    all
+}
+
+/// What the balancer makes of a node's load, and of its busiest tasks.
+pub fn explain_node(state: &State, loads: &Loads, node: &Node, now_ms: u64) -> Vec<Explanation> {
+    let mut planner = planned(state, loads, now_ms, Trigger::Automatic);
+    let mut all = vec![("Load", describe(&planner, loads.nodes.get(&node.name)))];
+    let closed = [
+        (node.cordoned, "it is cordoned"),
+        (node.disk_pressure, "its disk is nearly full"),
+        (node.silent, "it is silent"),
+    ];
+    all.extend(
+        closed.iter().filter(|(is, _)| *is).map(|(_, why)| ("Closed", format!("takes no tasks: {why}"))),
+    );
+    all.extend(node.taints.iter().map(|taint| ("Taint", format!("takes only tasks that tolerate {taint}"))));
+    let arriving = planner.plan.migrations.iter().filter(|planned| planned.target == node.name);
+    all.extend(arriving.map(|PlannedMigration { task, reason, .. }| ("Gets", format!("{task}; {reason}"))));
+    let mut tasks: Vec<&Task> =
+        state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
+    tasks.sort_by_cached_key(|task| Reverse(planner.room.demand(task).cpu[0].to_bits()));
+    for task in tasks.into_iter().take(TASKS_EXPLAINED) {
+        let (topic, text) = verdict(&mut planner, task, node);
+        all.push((topic, format!("{} ({}): {text}", task.id, cores(planner.room.demand(task).cpu[0]))));
+    }
+    all.extend(caveat(&planner));
+    all
+}
+
+/// How the task came to its node, and its last migration that failed since.
+fn past<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> + use<'a> {
+    let (object, mut found) = (format!("task/{}", task.id), Vec::new());
+    for event in
+        state.events().iter().rev().filter(|event| event.object == object && event.at_ms >= task.created_ms)
+    {
+        match event.reason.as_str() {
+            "NotMoved" if found.is_empty() => found.push(("Aborted", event.message.clone())),
+            "Preempted" => found.push(("Preempted", event.message.clone())),
+            "Moved" => found.push(("Migrated", event.message.clone())),
+            "Placed" => found.push((
+                "Placed",
+                format!(
+                    "{}: of the nodes that could take it, the best by rules, spread and load",
+                    event.message
+                ),
+            )),
+            _ => {}
+        }
+        if matches!(event.reason.as_str(), "Moved" | "Placed") {
+            break;
+        }
+    }
+    found.into_iter().rev()
+}
+
+fn describe(planner: &Planner<'_>, load: Option<&NodeLoad>) -> String {
+    let Some(load) = load else { return "no recent usage".into() };
+    let (cpu, memory) = (percent(load.cpu_share()), percent(load.memory_share()));
+    let usual = percent(load.demand.mean_cores() / load.cores);
+    let (cost, least) = (cores(load.cost()), cores(planner.least_price(load.cores)));
+    format!(
+        "CPU demand {cpu} (usually {usual}), memory {memory}; contention {cost}, and the cheapest migration costs {least}"
+    )
+}
+
+fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explanation {
+    if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
+        return ("Migrates", format!("to {} ({}); {}", migration.target, migration.id, migration.reason));
+    }
+    if let Some(PlannedMigration { target, reason, .. }) =
+        planner.plan.migrations.iter().find(|one| one.task == task.id)
+    {
+        return (
+            "Should go",
+            format!("to {target}, frozen for about {} ms; {reason}", expected_freeze_ms(task)),
+        );
+    }
+    let why = match (check_own(planner, task, node), planner.movable(task)) {
+        (Err(broken), _) => {
+            let why =
+                evict(&mut planner.clone(), task, "").err().unwrap_or_else(|| "it waits for its turn".into());
+            format!("{} doesn't suit it ({broken}), but {why}", node.name)
+        }
+        (Ok(()), Err(why)) => why,
+        (Ok(()), Ok(constraints)) => why_no_relief(planner, task, &constraints, node),
+    };
+    ("Stays", why)
+}
+
+/// What the plan does for a task without a node.
+fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
+    let mention = format!("capacity: {} ", task.id);
+    let migrations = planner.plan.migrations.iter().filter(|planned| planned.reason.starts_with(&mention));
+    let migrations = migrations.map(|planned| format!("{} migrates to {}", planned.task, planned.target));
+    let preemptions = planner.plan.preemptions.iter().filter(|preemption| preemption.pending == task.id);
+    let stops =
+        preemptions.flat_map(|preemption| &preemption.victims).map(|victim| format!("{victim} is preempted"));
+    let steps: Vec<String> = migrations.chain(stops).collect();
+    (!steps.is_empty()).then(|| format!("it fits once {}", steps.join(" and ")))
+}
+
+/// Why the balancer doesn't do what it has found.
+fn caveat(planner: &Planner<'_>) -> Option<Explanation> {
+    let mode = planner.state.balancer().mode;
+    match (mode.migrates(), planner.is_quiet) {
+        (false, _) => {
+            Some(("Balancer", format!("the mode is `{mode}`: only `clusterctl rebalance` starts migrations")))
+        }
+        (true, true) => {
+            Some(("Balancer", "quiet hours: CPU contention and spread cause no migrations now".into()))
+        }
+        (true, false) => (mode == BalancerMode::Consolidate).then(|| {
+            let text = "consolidation empties a node once all of its tasks may migrate and have been measured for 5 min, \
+                if the other nodes could carry everything even without their largest";
+            ("Balancer", text.into())
+        }),
+    }
+}

@@ -1,0 +1,277 @@
+//! What all parts of a plan share: which tasks may migrate, where to, at what price, and how much work a part may do.
+
+use super::{BalancePlan, MIGRATIONS_MAX, Trigger};
+use crate::command::PlannedMigration;
+use crate::load::Loads;
+use crate::outcome::Blocked;
+use crate::place::{Constraints, Ranking, Room, When, Wish, best_engine, constraints_to_move};
+use crate::spares::Spares;
+use crate::state::State;
+use dray_model::balancer::BalancerSettings;
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
+use dray_model::migration::Engine;
+use dray_model::spec::{MigrationMode, MigrationOverrides};
+use dray_model::{MigrationPhase, Node, Task};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How many migrations a node takes part in, planned or under way, before the balancer looks at what they did.
+const TURNS_PER_NODE: u32 = 4;
+/// How many nodes one part of a plan may examine. It bounds the time of a round in a large cluster.
+pub(super) const EFFORT: usize = 15_000;
+/// How many tasks a user is told about that stay.
+const BLOCKED_MAX: usize = 10;
+
+/// A migration has to pay for itself within this time.
+const PAYBACK_S: f32 = 600.0;
+/// The price of any migration, in core-seconds, and what each second of freeze and each GiB adds to it.
+const FIXED_PRICE: f32 = 34.0;
+const PRICE_PER_FROZEN_S: f32 = 10.0;
+const PRICE_PER_GIB: f32 = 5.0;
+/// On a node with fewer cores the price shrinks with the node. Otherwise no contention there could ever outweigh it.
+const FULL_PRICE_CORES: f32 = 4.0;
+/// The freeze time of a task that has never migrated.
+const USUAL_FREEZE_MS: u64 = 100;
+/// A task that has had so many migrations lately stays, whatever the reason. It bounds what flapping labels or a lying node can cause.
+const RECENT_MAX: f32 = 6.0;
+
+/// How long a task will be frozen, going by its last migration.
+pub fn expected_freeze_ms(task: &Task) -> u64 {
+    Some(task.migration_record.freeze_ms).filter(|ms| *ms > 0).unwrap_or(USUAL_FREEZE_MS)
+}
+
+/// A plan in the making. A part tries something out on a clone.
+#[derive(Clone)]
+pub(super) struct Planner<'a> {
+    pub(super) state: &'a State,
+    pub(super) room: Room<'a>,
+    pub(super) spares: Spares<'a>,
+    pub(super) now_ms: u64,
+    /// Whether it is the quiet hours.
+    pub(super) is_quiet: bool,
+    /// How many more nodes the present part may examine.
+    pub(super) effort: usize,
+    pub(super) plan: BalancePlan,
+    /// The tasks that the plan migrates or stops.
+    pub(super) touched: BTreeSet<&'a TaskId>,
+    trigger: Trigger,
+    migrations_left: u32,
+    turns: BTreeMap<&'a NodeName, u32>,
+    /// See [`failing_targets`].
+    failing: BTreeSet<&'a NodeName>,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(state: &'a State, loads: &'a Loads, now_ms: u64, trigger: Trigger) -> Planner<'a> {
+        let (mut turns, mut under_way) = (BTreeMap::new(), 0);
+        let is_active = |m: &&dray_model::Migration| {
+            m.is_undecided()
+                || (!m.phase.is_final() && state.is_ready(&m.target) && state.is_ready(&m.source))
+        };
+        for migration in state.migrations().values().filter(is_active) {
+            under_way += 1;
+            for node in [&migration.source, &migration.target] {
+                *turns.entry(node).or_default() += 1;
+            }
+        }
+        let quiet_hours = state.balancer().quiet_hours.as_ref().filter(|_| trigger == Trigger::Automatic);
+        Planner {
+            state,
+            room: Room::with_loads(state, loads),
+            spares: Spares::new(state),
+            now_ms,
+            is_quiet: quiet_hours.is_some_and(|hours| hours.contains(now_ms)),
+            effort: EFFORT,
+            plan: BalancePlan::default(),
+            touched: BTreeSet::new(),
+            trigger,
+            migrations_left: match trigger {
+                Trigger::Automatic => MIGRATIONS_MAX.saturating_sub(under_way),
+                Trigger::User(moves_max) => moves_max.min(MIGRATIONS_MAX),
+            },
+            turns,
+            failing: failing_targets(state, now_ms),
+        }
+    }
+
+    /// Runs one part, with an effort of its own.
+    pub(super) fn run(&mut self, part: fn(&mut Planner<'a>)) {
+        self.effort = EFFORT;
+        part(self);
+    }
+
+    pub(super) fn finish(mut self) -> BalancePlan {
+        self.plan.blocked.retain(|blocked| !self.touched.contains(&blocked.task));
+        BalancePlan { loads: self.room.into_shifted(), ..self.plan }
+    }
+
+    /// Whether the plan's migrations won't be started.
+    pub(super) fn only_suggests(&self) -> bool {
+        self.trigger == Trigger::Automatic && !self.state.balancer().mode.migrates()
+    }
+
+    /// Whether the present part has to stop.
+    pub(super) fn is_done(&self) -> bool {
+        self.effort == 0 || self.migrations_left == 0
+    }
+
+    pub(super) fn spend(&mut self, effort: usize) {
+        self.effort = self.effort.saturating_sub(effort);
+    }
+
+    /// Starts a long list at another place in each round, so that what exhausts the effort doesn't hide the rest for ever.
+    pub(super) fn rotated<T>(&self, mut items: Vec<T>, short: usize) -> Vec<T> {
+        if items.len() > short {
+            let start = (self.now_ms.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % items.len() as u64;
+            items.rotate_left(usize::try_from(start).unwrap_or(0));
+        }
+        items
+    }
+
+    /// Whether a node may take part in one more migration. A user's plan is complete instead, and its migrations queue.
+    pub(super) fn has_turn(&self, node: &NodeName) -> bool {
+        self.trigger != Trigger::Automatic || self.turns.get(node).is_none_or(|turns| *turns < TURNS_PER_NODE)
+    }
+
+    /// Whether a node's usage is known, or needn't be.
+    pub(super) fn may_use(&self, node: &NodeName) -> bool {
+        self.trigger != Trigger::Automatic || self.room.load(node).is_some()
+    }
+
+    /// What a task needs of a target, if the balancer may migrate it.
+    ///
+    /// # Errors
+    /// Why the balancer leaves it alone, for people.
+    pub(super) fn movable(&mut self, task: &'a Task) -> Result<Constraints, String> {
+        self.check_settled(task)?;
+        let overrides = MigrationOverrides::default();
+        let wish = Wish { task: &task.id, target: None, overrides: &overrides };
+        let (constraints, policy, source) =
+            constraints_to_move(&self.room, wish).map_err(|why| why.to_string())?;
+        self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
+        if !policy.automatic {
+            Err("its workload says `migration: {automatic: false}`".into())
+        } else if policy.mode == MigrationMode::StopCopy || source.about.capabilities.engines.is_empty() {
+            Err("it would be frozen for all of the copying; `clusterctl migrate` moves it all the same"
+                .into())
+        } else if source.draining {
+            Err(format!("the drain of {} takes care of it", source.name))
+        } else if source.silent || !self.may_use(&source.name) {
+            Err(format!("{} has reported no recent usage", source.name))
+        } else if let Some(follower) = self.follower(task, &source.name) {
+            Err(format!(
+                "{follower} must run with it (`affinity.with`); migrate both with `clusterctl migrate --group`"
+            ))
+        } else if constraints.counts_held_task(&self.room) {
+            Err("a pending task that its rules depend on is placed first".into())
+        } else if !self.spares.allows(task) {
+            Err("its workload's disruption budget (`mayBeMissing`) is used up".into())
+        } else {
+            Ok(constraints)
+        }
+    }
+
+    fn check_settled(&self, task: &Task) -> Result<(), String> {
+        let is_current = |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
+        let (record, now_ms) = (task.migration_record, self.now_ms);
+        if self.touched.contains(&task.id) {
+            Err("it is part of this plan".into())
+        } else if !self.state.workload(&task.id.workload).is_some_and(is_current) {
+            Err("a rolling update of its workload is under way".into())
+        } else if record.backoff_ms(now_ms) > 0 {
+            Err(format!(
+                "its last migration was aborted; the next try is in {} min",
+                record.backoff_ms(now_ms).div_ceil(60_000)
+            ))
+        } else if record.recent(now_ms) >= RECENT_MAX {
+            Err("it has migrated too often lately".into())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A workload whose `with` rule would break if this task left its node. A task that must itself follow its own rules may leave.
+    fn follower(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
+        let name = &task.id.workload;
+        let follows = |other: &&WorkloadName| {
+            self.state.workload(other).is_some_and(|other| other.spec.template.affinity.with.contains(name))
+        };
+        let is_last = self.room.count(node, name, When::AfterDepartures) <= 1;
+        self.room
+            .workloads_on(node)
+            .find(follows)
+            .filter(|_| is_last && !super::rules::is_misplaced(self.state, task))
+    }
+
+    /// Whether the balancer may migrate a task to a node that is ranked for it, or has passed [`Constraints::check`].
+    pub(super) fn accepts(&self, constraints: &Constraints, target: &Node) -> bool {
+        let precopies = |source| best_engine(source, &target.about.capabilities) != Engine::None;
+        self.may_use(&target.name)
+            && !self.failing.contains(&target.name)
+            && constraints.needs.carried.as_ref().is_some_and(|carried| precopies(&carried.source))
+    }
+
+    pub(super) fn rank(&mut self, constraints: Constraints) -> Ranking<'a> {
+        self.spend(self.state.nodes().len());
+        Ranking::new(&self.room, constraints)
+    }
+
+    /// The price of migrating a task, in the unit of a node's cost.
+    pub(super) fn price(&self, task: &Task, source_cores: f32) -> f32 {
+        let (demand, frozen_s) = (self.room.demand(task), expected_freeze_ms(task) as f32 / 1000.0);
+        let effort = FIXED_PRICE
+            + PRICE_PER_FROZEN_S * frozen_s
+            + PRICE_PER_GIB * demand.memory_bytes / (1 << 30) as f32;
+        let once = self.scaled(effort, source_cores) + frozen_s * demand.cpu[0] / PAYBACK_S;
+        once * task.migration_record.recent(self.now_ms).exp2()
+    }
+
+    /// The price of the cheapest migration from a node. A cost below it counts as no contention.
+    pub(super) fn least_price(&self, cores: f32) -> f32 {
+        self.scaled(FIXED_PRICE, cores)
+    }
+
+    fn scaled(&self, core_seconds: f32, cores: f32) -> f32 {
+        let eagerness = self.state.balancer().eagerness as f32 - BalancerSettings::USUAL_EAGERNESS as f32;
+        core_seconds / PAYBACK_S * (cores / FULL_PRICE_CORES).min(1.0) / eagerness.exp2()
+    }
+
+    /// Adds a migration of a [`Planner::movable`] task to the plan. Returns `false` if the plan is full.
+    pub(super) fn migrate(&mut self, task: &'a Task, target: &'a NodeName, reason: String) -> bool {
+        if self.migrations_left == 0 || !self.spares.take(task) {
+            return false;
+        }
+        self.migrations_left -= 1;
+        for node in task.node.iter().chain([target]) {
+            *self.turns.entry(node).or_default() += 1;
+        }
+        self.touched.insert(&task.id);
+        self.room.migrate(task, target);
+        self.plan.migrations.push(PlannedMigration { task: task.id.clone(), target: target.clone(), reason });
+        true
+    }
+
+    /// Tells a user why a task stays although it would be better off elsewhere.
+    pub(super) fn block(&mut self, task: &Task, reason: impl FnOnce(&mut Self) -> String) {
+        let blocked = &self.plan.blocked;
+        let is_wanted = self.trigger != Trigger::Automatic && blocked.len() < BLOCKED_MAX;
+        if is_wanted && task.migration.is_none() && blocked.iter().all(|other| other.task != task.id) {
+            let reason = reason(self);
+            self.plan.blocked.push(Blocked { task: task.id.clone(), reason });
+        }
+    }
+}
+
+/// The nodes that have lately failed to prepare for two tasks. An empty node that can't take any would otherwise stay the best target.
+fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
+    const LATELY_MS: u64 = 600_000;
+    let mut failures = BTreeMap::<_, BTreeSet<_>>::new();
+    for migration in state.migrations().values() {
+        if let [.., before, end] = migration.history.as_slice()
+            && (before.phase, end.phase) == (MigrationPhase::Reserved, MigrationPhase::Aborted)
+            && now_ms < end.at_ms.saturating_add(LATELY_MS)
+        {
+            failures.entry(&migration.target).or_default().insert(&migration.task);
+        }
+    }
+    failures.into_iter().filter(|(_, tasks)| tasks.len() > 1).map(|(node, _)| node).collect()
+}

@@ -1,0 +1,258 @@
+//! Relieves contention: the best migration away from the costliest node, again and again, while one gains more than its price.
+
+use super::planner::Planner;
+use crate::load::{Demand, NodeLoad};
+use crate::place::{Constraints, When, mebibytes};
+use dray_model::balancer::BalancerMode;
+use dray_model::usage::millis;
+use dray_model::{CpuMillis, Node, Task};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// How many tasks of a node are compared, and with how many of the least loaded nodes at a time.
+const CANDIDATES: usize = 12;
+const TARGETS: usize = 16;
+/// How far down the list of targets the search goes when rules or reservations exclude the first ones.
+const TARGETS_MAX: usize = 512;
+/// A task isn't judged by its first seconds: starting costs CPU.
+const MEASURED_MIN_MS: u64 = 30_000;
+
+/// A task whose departure would lower its node's cost by more than its price.
+struct Candidate<'a> {
+    task: &'a Task,
+    demand: Demand,
+    /// By how much more.
+    relief: f32,
+    constraints: Constraints,
+}
+
+pub(super) fn relieve(planner: &mut Planner<'_>) {
+    let state = planner.state;
+    let consolidates = state.balancer().mode == BalancerMode::Consolidate;
+    let sources = contended(planner);
+    if sources.is_empty() {
+        return;
+    }
+    let is_target = |node: &&Node| node.is_open() && (!consolidates || planner.room.is_in_use(&node.name));
+    let mut targets: Vec<&Node> = state.nodes().values().filter(is_target).collect();
+    targets.sort_by_cached_key(|node| planner.room.load(&node.name).map_or(u64::MAX, NodeLoad::permille));
+    relieve_onto(planner, &sources, &targets);
+}
+
+/// The nodes whose cost a migration could be worth.
+pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
+    let is_contended = |load: &NodeLoad| match planner.is_quiet {
+        true => load.is_short_of_memory(),
+        false => load.cost() > planner.least_price(load.cores),
+    };
+    let nodes = planner.state.nodes().values().filter(|node| !node.draining);
+    let nodes = nodes.filter(|node| planner.room.load(&node.name).is_some_and(is_contended)).collect();
+    let mut nodes = planner.rotated(nodes, 64);
+    nodes.sort_by_key(|node| !planner.room.load(&node.name).is_some_and(NodeLoad::is_short_of_memory));
+    nodes.truncate(64);
+    nodes
+}
+
+/// Returns what the planned migrations gain beyond their prices.
+pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], targets: &[&'a Node]) -> f32 {
+    // Costs are never negative, so their bits are in the same order.
+    let entry = |planner: &Planner<'_>, at: usize| {
+        (planner.room.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
+    };
+    let mut queue: BinaryHeap<_> = (0..sources.len()).map(|at| entry(planner, at)).collect();
+    let mut gained = 0.0;
+    while let Some((_, Reverse(at))) = queue.pop().filter(|_| !planner.is_done()) {
+        if let Some(gain) = relieve_once(planner, sources[at], targets) {
+            gained += gain;
+            queue.push(entry(planner, at));
+        }
+    }
+    gained
+}
+
+fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a Node]) -> Option<f32> {
+    let load = *planner.room.load(&source.name).filter(|_| planner.has_turn(&source.name))?;
+    let candidates = candidates(planner, source, &load);
+    let is_usable = |node: &&Node| node.name != source.name && planner.has_turn(&node.name);
+    let targets: Vec<&Node> = targets.iter().copied().filter(is_usable).take(TARGETS_MAX).collect();
+    for window in targets.chunks(TARGETS).filter(|_| !candidates.is_empty()) {
+        let pairs = gainful_pairs(planner, &load, &candidates, window);
+        planner.spend(TARGETS + pairs.len() / 4);
+        if let Some((gain, candidate, target)) =
+            pairs.iter().find(|(_, one, target)| admits(planner, one, (source, &load), target))
+        {
+            let reason = reason(source, &load, &candidate.demand, (target, planner.room.load(&target.name)?));
+            return planner.migrate(candidate.task, &target.name, reason).then_some(*gain);
+        }
+        if planner.is_done() {
+            break;
+        }
+    }
+    for candidate in &candidates {
+        planner.block(candidate.task, |planner| {
+            why_no_relief(planner, candidate.task, &candidate.constraints, source)
+        });
+    }
+    None
+}
+
+/// The movable tasks whose departure would help most.
+fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
+    let relief = |task: &'a Task| {
+        let measured = planner.room.loads().task(&task.id)?;
+        let is_known = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
+        let relief = load.cost() - load.without(&measured.demand).cost() - planner.price(task, load.cores);
+        (is_known && relief > 0.0).then_some((relief, task, measured.demand))
+    };
+    let staying = planner.state.tasks_on(&source.name).filter(|task| !planner.touched.contains(&task.id));
+    let mut helping: Vec<_> = staying.filter_map(relief).collect();
+    helping.sort_by(|one, other| other.0.total_cmp(&one.0));
+    // The smallest helpers fit where the largest don't: take from both ends.
+    let ends = (0..helping.len())
+        .map(|nth| if nth < CANDIDATES { nth } else { helping.len() - 1 - (nth - CANDIDATES) });
+    let movable = |at: usize| {
+        let (relief, task, demand) = helping[at];
+        let constraints = planner.movable(task).map_err(|why| planner.block(task, |_| why)).ok()?;
+        Some(Candidate { task, demand, relief, constraints })
+    };
+    ends.filter_map(movable).take(CANDIDATES + 4).collect()
+}
+
+/// The migrations that gain more than their price, the best first.
+fn gainful_pairs<'a, 'c>(
+    planner: &Planner<'a>,
+    source: &NodeLoad,
+    candidates: &'c [Candidate<'a>],
+    targets: &[&'a Node],
+) -> Vec<(f32, &'c Candidate<'a>, &'a Node)> {
+    let mut pairs = Vec::new();
+    for &target in targets {
+        let Some(load) = planner.room.load(&target.name).filter(|load| takes_load(load, source)) else {
+            continue;
+        };
+        let gains =
+            candidates.iter().map(|one| (one.relief - load.added_cost(&one.demand, source), one, target));
+        pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
+    }
+    // Below the knee all targets gain the same. The emptiest has most left if the task wants more than it seems to.
+    pairs.sort_by_cached_key(|(gain, _, target)| {
+        (Reverse(gain.to_bits()), planner.room.load(&target.name).map(NodeLoad::permille))
+    });
+    pairs
+}
+
+/// A saturated node's tasks may want any amount, whatever its history says. Only a shortage of memory is worse than that.
+fn takes_load(target: &NodeLoad, source: &NodeLoad) -> bool {
+    !target.is_saturated || source.is_short_of_memory()
+}
+
+/// Rules and spread rank above load, unless the kernel is about to kill.
+fn admits(
+    planner: &Planner<'_>,
+    one: &Candidate<'_>,
+    (source, load): (&Node, &NodeLoad),
+    target: &Node,
+) -> bool {
+    let (room, constraints) = (&planner.room, &one.constraints);
+    // Relief of CPU causes no shortage of memory, whose relief could break a rule, and so on in a circle.
+    let causes_shortage =
+        room.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
+    (load.is_short_of_memory()
+        || (!causes_shortage
+            && constraints.fit(room, target).above_load() <= constraints.fit(room, source).above_load()))
+        && constraints.check(room, target, When::Now).is_ok()
+        && planner.accepts(constraints, target)
+}
+
+fn reason(
+    source: &Node,
+    load: &NodeLoad,
+    task: &Demand,
+    (target, target_load): (&Node, &NodeLoad),
+) -> String {
+    let (source, target) = (&source.name, &target.name);
+    let without_memory = NodeLoad { memory_bytes: f32::INFINITY, ..*load };
+    if without_memory.cost() < load.cost() / 2.0 {
+        let (here, there, used) =
+            (percent(load.memory_share()), percent(target_load.memory_share()), mebibytes(task.memory_bytes));
+        return format!("memory: {source} is heading for {here}, {target} for {there}, the task for {used}");
+    }
+    // The newest sample in which the node was fullest.
+    let peak =
+        (0..load.demand.cpu.len()).rev().max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
+    let (at, tense) =
+        if load.present_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
+    let share = |load: &NodeLoad| percent(load.demand.cpu[at] / load.cores);
+    format!(
+        "CPU: {source} {tense} {}, {target} at {}, the task wants {}",
+        share(load),
+        share(target_load),
+        cores(task.cpu[at])
+    )
+}
+
+/// Why a movable task isn't migrated to relieve its node, with the numbers.
+pub(super) fn why_no_relief(
+    planner: &mut Planner<'_>,
+    task: &Task,
+    constraints: &Constraints,
+    source: &Node,
+) -> String {
+    let (name, demand) = (&source.name, &constraints.demand);
+    let Some(load) = planner.room.load(name).copied() else {
+        return format!("{name} has reported no recent usage");
+    };
+    let (relief, price) = (load.cost() - load.without(demand).cost(), planner.price(task, load.cores));
+    if load.cost() <= planner.least_price(load.cores) {
+        let when = if planner.room.loads().nodes.get(name) == Some(&load) {
+            ""
+        } else {
+            " once the planned ones are done"
+        };
+        return format!("{name} has no contention that is worth a migration{when}");
+    }
+    if planner.is_quiet && !load.is_short_of_memory() {
+        return "it is the quiet hours".into();
+    }
+    if relief <= price {
+        return format!(
+            "leaving would lower the contention on {name} by {}, and its migration costs {}",
+            cores(relief),
+            cores(price)
+        );
+    }
+    let ranking = planner.rank(constraints.clone());
+    let added =
+        |node: &Node| planner.room.load(&node.name).map(|target| (target.added_cost(demand, &load), *target));
+    let known = ranking.nodes().filter_map(|node| Some((node, added(node)?)));
+    let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0)) else {
+        return format!("no other node with recent usage can take it: {}", ranking.tally());
+    };
+    let (fit, target) = (|node| constraints.fit(&planner.room, node).above_load(), &best.name);
+    if !takes_load(&best_load, &load) {
+        format!("the best other node, {target}, is saturated too")
+    } else if relief - added <= price {
+        format!(
+            "leaving would lower the contention on {name} by {}, but raise it on {target}, the best other node, by {}; the migration costs {}",
+            cores(relief),
+            cores(added),
+            cores(price)
+        )
+    } else if fit(best) > fit(source) {
+        format!(
+            "{target} has capacity, but its workload would be spread worse there, or miss a preferred node"
+        )
+    } else {
+        format!(
+            "{target} has capacity; the task migrates once it has been measured for long enough and it is the nodes' turn"
+        )
+    }
+}
+
+pub(super) fn percent(share: f32) -> String {
+    format!("{:.0}%", share.max(0.0) * 100.0)
+}
+
+pub(super) fn cores(cores: f32) -> String {
+    format!("{} CPU", CpuMillis(millis(cores)))
+}

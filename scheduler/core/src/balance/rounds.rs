@@ -1,0 +1,62 @@
+//! One leader's balancing, round after round: turns plans into commands, as the mode allows.
+
+use super::autoscale::Autoscaler;
+use super::{Trigger, balance};
+use crate::command::{Op, PlannedMigration};
+use crate::load::Loads;
+use crate::state::State;
+use dray_model::TaskId;
+use dray_model::balancer::BalancerMode;
+use dray_model::usage::REPORT_INTERVAL_MS;
+use std::collections::BTreeMap;
+
+/// A new leader does nothing for this long, so that all nodes have reported.
+const ELECTION_PAUSE_MS: u64 = 2 * REPORT_INTERVAL_MS;
+/// A task gets at most one suggestion in this time.
+const SUGGESTION_PAUSE_MS: u64 = 600_000;
+
+/// What a leader remembers between rounds.
+#[derive(Debug, Clone)]
+pub struct Balancer {
+    elected_ms: u64,
+    autoscaler: Autoscaler,
+    /// When each task's migration was last suggested.
+    suggested: BTreeMap<TaskId, u64>,
+}
+
+impl Balancer {
+    /// For a leader that has just been elected.
+    pub fn new(elected_ms: u64) -> Balancer {
+        Balancer { elected_ms, autoscaler: Autoscaler::default(), suggested: BTreeMap::new() }
+    }
+
+    /// The commands of one round. Autoscaling and preemption don't depend on the mode.
+    pub fn round(&mut self, state: &State, loads: &Loads, now_ms: u64) -> Vec<Op> {
+        if now_ms < self.elected_ms.saturating_add(ELECTION_PAUSE_MS) {
+            return Vec::new();
+        }
+        let (mode, mut ops) = (state.balancer().mode, self.autoscaler.plan(state, loads, now_ms));
+        if mode == BalancerMode::Off && state.waiting().next().is_none() {
+            return ops;
+        }
+        let plan = balance(state, loads, now_ms, Trigger::Automatic);
+        ops.extend(plan.preemptions.into_iter().map(Op::Preempt));
+        if mode == BalancerMode::Suggest {
+            ops.extend(self.suggest(plan.migrations, now_ms));
+        } else if mode.migrates() && !plan.migrations.is_empty() {
+            ops.push(Op::Rebalance { moves_max: 0, chosen: plan.migrations });
+        }
+        ops
+    }
+
+    fn suggest(&mut self, mut migrations: Vec<PlannedMigration>, now_ms: u64) -> impl Iterator<Item = Op> {
+        self.suggested.retain(|_, at_ms| now_ms < *at_ms + SUGGESTION_PAUSE_MS);
+        migrations.retain(|planned| !self.suggested.contains_key(&planned.task));
+        self.suggested.extend(migrations.iter().map(|planned| (planned.task.clone(), now_ms)));
+        migrations.into_iter().map(|PlannedMigration { task, target, reason }| Op::NoteAccess {
+            object: format!("task/{task}"),
+            reason: "MigrationSuggested".into(),
+            message: format!("to {target}; {reason}"),
+        })
+    }
+}

@@ -1,0 +1,207 @@
+//! Keeps placement rules true while tasks run. Labels, taints, nodes and other tasks change; a migration restores the rule.
+
+use super::planner::Planner;
+use crate::load::KNEE;
+use crate::place::{Constraints, Fit, Needs, Ranking, check_affinity, check_selector, check_taints};
+use crate::refusal::Obstacle;
+use crate::state::State;
+use dray_model::balancer::BalancerMode;
+use dray_model::spec::WorkloadKind;
+use dray_model::{Node, Task, TaskPhase, Template, Workload, WorkloadName};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// A task that has had more migrations lately isn't moved for a soft rule.
+const RECENT_MAX: f32 = 2.5;
+
+pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
+    let state = planner.state;
+    let has_taints = state.nodes().values().any(|node| !node.taints.is_empty());
+    let has_rules = |workload: &&Workload| {
+        let Template { node_selector, affinity, topology_spread, .. } = &workload.spec.template;
+        has_taints
+            || !node_selector.is_empty()
+            || !dray_model::is_default(affinity)
+            || topology_spread.iter().any(|rule| rule.strict)
+    };
+    let mut workloads = planner.rotated(migratable(state).filter(has_rules).collect(), 8);
+    // Of two tasks that must part, the less important one leaves.
+    workloads.sort_by_key(|workload| workload.spec.priority);
+    for workload in workloads {
+        let template = &workload.spec.template;
+        let has_neighbors = template.affinity.names_workloads() || !template.topology_spread.is_empty();
+        let suspects =
+            running(state, workload).filter(|(task, _)| has_neighbors || is_misplaced(state, task));
+        for (task, node) in planner.rotated(suspects.collect(), 64) {
+            if planner.is_done() {
+                return;
+            }
+            if let Err(broken) = check_own(planner, task, node) {
+                restore(planner, task, node, &broken);
+            }
+        }
+    }
+}
+
+fn migratable(state: &State) -> impl Iterator<Item = &Workload> {
+    state.workloads().values().filter(|workload| workload.spec.kind != WorkloadKind::Daemon)
+}
+
+fn running<'a>(
+    state: &'a State,
+    workload: &Workload,
+) -> impl Iterator<Item = (&'a Task, &'a Node)> + use<'a> {
+    let tasks = state
+        .tasks_of(&workload.name)
+        .filter(|task| task.observed.phase == TaskPhase::Running && task.migration.is_none());
+    tasks.filter_map(|task| Some((task, state.node(task.node.as_ref()?).filter(|node| !node.draining)?)))
+}
+
+/// Whether a task's node has the wrong labels or taints for it.
+pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
+    let found = task
+        .node
+        .as_ref()
+        .and_then(|name| state.node(name))
+        .zip(state.template(&task.id.workload, task.revision));
+    found.is_some_and(|(node, template)| {
+        let checks = [
+            check_selector(&template.node_selector, node),
+            check_affinity(&template.affinity, node),
+            check_taints(&template.tolerations, node),
+        ];
+        checks.iter().any(Result::is_err)
+    })
+}
+
+/// Whether a task's node meets its hard rules.
+pub(super) fn check_own(planner: &mut Planner<'_>, task: &Task, node: &Node) -> Result<(), Obstacle> {
+    let Some(template) = planner.state.template(&task.id.workload, task.revision) else { return Ok(()) };
+    let needs = Needs { away_from: task.node.clone(), ..Needs::of_template(template) };
+    let constraints = Constraints::new(&planner.room, &task.id.workload, needs);
+    planner.spend(if constraints.has_domains() { planner.state.nodes().len() } else { 2 });
+    constraints.check_own(&planner.room, node)
+}
+
+/// Migrates a task away from a node that breaks its rule. If it can't leave a task that it must avoid, that one leaves.
+fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken: &Obstacle) {
+    if !planner.has_turn(&node.name) {
+        return;
+    }
+    let reason = format!("placement rule: {} no longer suits the task: {broken}", node.name);
+    let Err(why) = evict(planner, task, &reason) else { return };
+    planner.block(task, |_| format!("{} doesn't suit it ({broken}), but {why}", node.name));
+    if let Obstacle::AntiAffinity { workload } = broken {
+        let reason = format!(
+            "placement rule: {} can't leave {}, and must stay away from {workload}",
+            task.id, node.name
+        );
+        let avoided = planner
+            .state
+            .tasks_on(&node.name)
+            .filter(|other| other.id.workload == *workload && other.id != task.id);
+        // What can't leave either stays; the user has been told above.
+        avoided.for_each(|other| drop(evict(planner, other, &reason)));
+    }
+}
+
+/// Migrates a task to the best other node.
+///
+/// # Errors
+/// Why it stays, for people.
+pub(super) fn evict<'a>(planner: &mut Planner<'a>, task: &'a Task, reason: &str) -> Result<(), String> {
+    let constraints = planner.movable(task)?;
+    let ranking = planner.rank(constraints);
+    let target = ranking.nodes().find(|node| planner.accepts(&ranking.constraints, node));
+    let target = target.ok_or_else(|| format!("no other node can take it: {}", ranking.tally()))?;
+    planner.migrate(task, &target.name, reason.into()).then_some(()).ok_or_else(|| "the plan is full".into())
+}
+
+/// Brings tasks to preferred nodes, and evens out their spread. This is how a new node gets work in a cluster without contention.
+pub(super) fn improve_soft_rules(planner: &mut Planner<'_>) {
+    let state = planner.state;
+    let counts = state.nodes().keys().flat_map(|node| &state.usage(node).workloads);
+    let crowded: BTreeSet<&WorkloadName> =
+        counts.filter(|(_, count)| **count > 1).map(|(name, _)| name).collect();
+    let may_improve =
+        |workload: &&Workload| has_soft_rules(&workload.spec.template) || crowded.contains(&workload.name);
+    for workload in planner.rotated(migratable(state).filter(may_improve).collect(), 2) {
+        while !planner.is_done() && improve(planner, workload) {}
+    }
+}
+
+fn has_soft_rules(template: &Template) -> bool {
+    template.affinity.preferred().next().is_some() || !template.topology_spread.is_empty()
+}
+
+/// Plans one migration for a workload, trying its worst placed tasks first. Returns whether there is one.
+fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
+    const TRIES: usize = 3;
+    let is_calm = |task: &Task| {
+        task.migration_record.recent(planner.now_ms) < RECENT_MAX && !planner.touched.contains(&task.id)
+    };
+    let mut tasks: Vec<_> = running(planner.state, workload)
+        .filter(|(task, node)| is_calm(task) && planner.has_turn(&node.name))
+        .collect();
+    planner.spend(tasks.len() / 2);
+    let any = Constraints::new(&planner.room, &workload.name, Needs::of_spec(&workload.spec));
+    tasks.sort_by_cached_key(|(task, node)| {
+        (Reverse(any.fit(&planner.room, node)), task.migration_record.backoff_ms(planner.now_ms), &node.name)
+    });
+    tasks.dedup_by_key(|(_, node)| &node.name);
+    tasks.into_iter().take(TRIES).any(|(task, source)| {
+        let Ok(constraints) = planner.movable(task) else { return false };
+        let here = constraints.fit(&planner.room, source);
+        let is_best = here == Fit { unmet_preferences: 0, in_domains: 0, siblings: 0 };
+        if is_best || planner.is_done() {
+            return false;
+        }
+        let ranking = planner.rank(constraints);
+        let better = better_node(planner, &ranking, here);
+        better.is_some_and(|(target, there)| {
+            planner.migrate(task, &target.name, reason(workload, (source, here), (target, there)))
+        })
+    })
+}
+
+/// The user's rules rank above load. Plain spread over the nodes doesn't: it brings no task to a node with contention.
+fn better_node<'a>(planner: &Planner<'a>, ranking: &Ranking<'a>, here: Fit) -> Option<(&'a Node, Fit)> {
+    let (room, constraints) = (&planner.room, &ranking.constraints);
+    let consolidates = planner.state.balancer().mode == BalancerMode::Consolidate;
+    let is_better = |(node, there): &(&Node, Fit)| {
+        let after = room.load(&node.name).map(|load| load.with(&constraints.demand));
+        let is_calm = after.is_none_or(|load| {
+            !load.is_saturated
+                && load.present_cpu_cost() == 0.0
+                && load.cost() < planner.least_price(load.cores)
+        });
+        let is_wanted = !consolidates || (there.siblings == 0 && room.is_in_use(&node.name));
+        let meets_rules_better = Fit { siblings: here.siblings, ..*there } < here;
+        *there < here
+            // Well below a shortage, whose relief would break the rule again.
+            && after.is_none_or(|load| load.memory_share() <= KNEE)
+            && (meets_rules_better || (is_calm && is_wanted))
+    };
+    let usable =
+        ranking.nodes().filter(|node| planner.has_turn(&node.name) && planner.accepts(constraints, node));
+    usable
+        .map(|node| (node, constraints.fit(room, node)))
+        .take_while(|(_, there)| there.above_load() <= here.above_load())
+        .find(is_better)
+}
+
+fn reason(workload: &Workload, (source, here): (&Node, Fit), (target, there): (&Node, Fit)) -> String {
+    let (name, source, target) = (&workload.name, &source.name, &target.name);
+    if there.unmet_preferences < here.unmet_preferences {
+        format!("node affinity: {name} prefers {target} to {source}")
+    } else if there.in_domains < here.in_domains {
+        let keys: Vec<&str> =
+            workload.spec.template.topology_spread.iter().map(|rule| rule.key.as_str()).collect();
+        format!(
+            "topology spread: the {} of {source} has more tasks of {name} than that of {target}",
+            keys.join(" and ")
+        )
+    } else {
+        format!("spread: {source} has {} tasks of {name}, {target} has {}", here.siblings + 1, there.siblings)
+    }
+}

@@ -1,0 +1,153 @@
+//! What the leader has heard of the nodes' usage. It stays in memory; a new leader gets it back from the agents.
+//!
+//! Nodes aren't trusted: a report counts only for the node's own tasks, and only up to the node's capacity.
+
+use super::{Demand, Loads, NodeLoad, TaskLoad};
+use crate::state::State;
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::usage::{History, NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories};
+use dray_model::{Node, Task, TaskPhase};
+use std::collections::BTreeMap;
+
+/// A node whose last report is older than this takes no part in balancing.
+const STALE_MS: u64 = 3 * REPORT_INTERVAL_MS;
+/// Reports that follow each other more closely are dropped.
+const REPORT_GAP_MS: u64 = 1_000;
+/// How far ahead memory growth is extrapolated: about the time that a decision and a migration take.
+const LOOKAHEAD_S: f32 = 30.0;
+/// The most that extrapolation adds, as a share of the node's memory.
+const GROWTH_MAX: f32 = 0.25;
+
+/// The usage of all nodes and tasks.
+#[derive(Debug, Clone, Default)]
+pub struct Metrics {
+    nodes: BTreeMap<NodeName, LastReport>,
+    /// Each with the node that has reported it last.
+    tasks: BTreeMap<TaskId, (NodeName, History)>,
+}
+
+#[derive(Debug, Clone)]
+struct LastReport {
+    at_ms: u64,
+    is_saturated: bool,
+    total: TaskUsage,
+    other: History,
+}
+
+impl Metrics {
+    /// Takes in a node's report, and what its agent remembers from before. Returns the histories of the tasks that have
+    /// migrated there, which the agent is to keep from now on.
+    pub fn record(
+        &mut self,
+        state: &State,
+        node: &Node,
+        (mut usage, mut remembered): (NodeUsage, UsageHistories),
+        now_ms: u64,
+    ) -> UsageHistories {
+        let (name, capacity, mut arrived) = (&node.name, node.about.capacity, UsageHistories::default());
+        if self.nodes.get(name).is_some_and(|last| now_ms < last.at_ms + REPORT_GAP_MS) {
+            return arrived;
+        }
+        usage.tasks.retain(|task, _| state.usage(name).tasks.contains(task));
+        usage.clamp(capacity);
+        let (is_saturated, total) = (usage.is_saturated(capacity), usage.total());
+        let recall = |history: Option<History>| {
+            let mut history = history.unwrap_or_else(|| History::before(now_ms));
+            history.clamp(capacity);
+            history
+        };
+        for (task, used) in usage.tasks {
+            let new = || (name.clone(), recall(remembered.tasks.remove(&task)));
+            let (reporter, history) = self.tasks.entry(task.clone()).or_insert_with(new);
+            history.record(used, is_saturated, now_ms);
+            if reporter != name {
+                *reporter = name.clone();
+                history.clamp(capacity);
+                arrived.tasks.insert(task, history.clone());
+            }
+        }
+        let mut other = self.nodes.remove(name).map_or_else(|| recall(remembered.other), |last| last.other);
+        other.record(usage.other, false, now_ms);
+        self.nodes.insert(name.clone(), LastReport { at_ms: now_ms, is_saturated, total, other });
+        arrived
+    }
+
+    /// Forgets tasks and nodes that the cluster no longer has.
+    pub fn prune(&mut self, state: &State) {
+        self.nodes.retain(|name, _| state.node(name).is_some());
+        self.tasks.retain(|id, _| state.task(id).is_some());
+    }
+
+    /// The histories of a node's running tasks, and of its other processes. `None` if its last report is stale.
+    pub fn of_node(&self, state: &State, node: &NodeName, now_ms: u64) -> Option<UsageHistories> {
+        let other = Some(self.recent(node, now_ms)?.other.clone());
+        let history = |task: &Task| Some((task.id.clone(), self.tasks.get(&task.id)?.1.clone()));
+        Some(UsageHistories {
+            tasks: state.tasks_on(node).filter(|task| runs(task)).filter_map(history).collect(),
+            other,
+        })
+    }
+
+    /// What everything on a node uses. `None` if its last report is stale.
+    pub fn total(&self, node: &NodeName, now_ms: u64) -> Option<TaskUsage> {
+        self.recent(node, now_ms).map(|last| last.total)
+    }
+
+    /// The load of the cluster.
+    pub fn loads(&self, state: &State, now_ms: u64) -> Loads {
+        let node_load = |node: &Node| {
+            let last =
+                self.recent(&node.name, now_ms).filter(|_| !node.silent && state.is_ready(&node.name))?;
+            let cores = node.about.capacity.cpu_millis.max(1) as f32 / 1000.0;
+            let memory_bytes = node.about.capacity.memory_bytes.max(1) as f32;
+            let demand = demand(&last.other, memory_bytes, now_ms);
+            Some((
+                node.name.clone(),
+                NodeLoad { cores, memory_bytes, demand, is_saturated: last.is_saturated },
+            ))
+        };
+        let mut nodes: BTreeMap<_, _> = state.nodes().values().filter_map(node_load).collect();
+        #[expect(
+            clippy::disallowed_types,
+            reason = "its order isn't used, and it is looked up once per task"
+        )]
+        let mut by_name: std::collections::HashMap<_, _> = nodes.iter_mut().collect();
+        // Both maps are in the order of the ids, so no task has to be looked up.
+        let mut histories = self.tasks.iter().peekable();
+        let task_load = |task: &Task| {
+            while histories.next_if(|(id, _)| **id < task.id).is_some() {}
+            let (_, (_, history)) = histories.next_if(|(id, _)| **id == task.id)?;
+            let migration = task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
+            let node = by_name.get_mut(migration.map(|m| &m.target).or(task.node.as_ref())?)?;
+            let mut demand = demand(history, node.memory_bytes, now_ms);
+            // Most tasks hardly grow, and looking the limit up takes time.
+            if demand.memory_bytes > history.last.unreclaimable_bytes as f32 + 0.01 * node.memory_bytes {
+                demand.memory_bytes = demand.memory_bytes.min(memory_limit(state, task).unwrap_or(f32::MAX));
+            }
+            node.demand.add(&demand, 1.0);
+            Some((task.id.clone(), TaskLoad { demand, span_ms: history.span_ms }))
+        };
+        let mut tasks = Vec::with_capacity(self.tasks.len());
+        tasks.extend(state.tasks().values().filter(|task| runs(task)).filter_map(task_load));
+        Loads { nodes, tasks, last_migration: state.migrations().keys().next_back().copied() }
+    }
+
+    fn recent(&self, node: &NodeName, now_ms: u64) -> Option<&LastReport> {
+        self.nodes.get(node).filter(|last| now_ms <= last.at_ms + STALE_MS)
+    }
+}
+
+fn runs(task: &Task) -> bool {
+    task.observed.phase == TaskPhase::Running
+}
+
+/// The most that all containers of a task may have together, in bytes.
+fn memory_limit(state: &State, task: &Task) -> Option<f32> {
+    let containers = &state.template(&task.id.workload, task.revision)?.containers;
+    containers.iter().map(|container| Some(container.resources.limits.memory?.0 as f32)).sum()
+}
+
+fn demand(history: &History, node_bytes: f32, now_ms: u64) -> Demand {
+    let growth = (history.growth_bytes_per_s as f32 * LOOKAHEAD_S).min(GROWTH_MAX * node_bytes);
+    Demand { cpu: history.series(now_ms), memory_bytes: history.last.unreclaimable_bytes as f32 + growth }
+}

@@ -1,0 +1,227 @@
+//! Everything that decides whether a node will do for one task, including the rules that depend on where other tasks run.
+
+use super::room::When;
+use super::{Needs, Room, check_suits, feasible_with};
+use crate::load::Demand;
+use crate::refusal::Obstacle;
+use crate::state::{Claim, Taken};
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::placement::{Affinity, TopologySpread};
+use dray_model::{Liveness, MemoryBytes, Node, Task};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One task's needs and rules, resolved against a plan.
+#[derive(Debug, Clone)]
+pub(crate) struct Constraints {
+    pub(crate) needs: Needs,
+    pub(crate) demand: Demand,
+    workload: WorkloadName,
+    /// The workloads that it avoids, and those that avoid it.
+    avoided: BTreeSet<WorkloadName>,
+    /// The workloads of `with` that it could join.
+    partners: Vec<WorkloadName>,
+    /// The workloads that name it in `with`.
+    followers: Vec<WorkloadName>,
+    /// For each spread rule: how many other tasks of the workload each value of the label has.
+    domains: Vec<(TopologySpread, BTreeMap<String, u64>)>,
+}
+
+/// How well a node meets a task's soft rules. Less is better.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Fit {
+    pub(crate) unmet_preferences: usize,
+    /// The other tasks of the workload in the node's zone, rack and so on.
+    pub(crate) in_domains: u64,
+    /// The other tasks of the workload on the node itself.
+    pub(crate) siblings: u64,
+}
+
+impl Fit {
+    /// The part that ranks above load: the user's rules, and that a lost node takes only one replica while others have none.
+    pub(crate) fn above_load(self) -> (usize, u64, bool) {
+        (self.unmet_preferences, self.in_domains, self.siblings > 0)
+    }
+}
+
+impl Constraints {
+    /// For a task of a workload that has not been measured.
+    pub(crate) fn new(room: &Room<'_>, workload: &WorkloadName, needs: Needs) -> Constraints {
+        let state = room.state();
+        let naming = |list: fn(&Affinity) -> &BTreeSet<WorkloadName>| {
+            state
+                .with_neighbor_rules()
+                .filter(move |other| list(&other.spec.template.affinity).contains(workload))
+                .map(|other| other.name.clone())
+        };
+        let avoided =
+            needs.affinity.away_from.iter().cloned().chain(naming(|rules| &rules.away_from)).collect();
+        let followers = naming(|rules| &rules.with).collect();
+        let can_be_joined = |task: &Task| {
+            let stays =
+                task.node.as_ref().and_then(|name| state.node(name)).is_some_and(|node| !node.draining);
+            stays && !state.is_vacant(task) && !state.has_ended(task)
+        };
+        let runs = |partner: &&WorkloadName| room.adds(partner) || state.tasks_of(partner).any(can_be_joined);
+        let partners = needs.affinity.with.iter().filter(runs).cloned().collect();
+        let demand = Demand::steady(Taken::by(needs.amounts).weight);
+        let mut new = Constraints {
+            needs,
+            demand,
+            workload: workload.clone(),
+            avoided,
+            partners,
+            followers,
+            domains: Vec::new(),
+        };
+        new.domains = new
+            .needs
+            .topology_spread
+            .iter()
+            .map(|rule| (rule.clone(), new.count_domains(room, rule)))
+            .collect();
+        new
+    }
+
+    /// A domain without a node that could take the task doesn't count: a strict rule would wait for it for ever.
+    fn count_domains(&self, room: &Room<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
+        let mut domains = BTreeMap::<&String, (u64, bool)>::new();
+        for node in room.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
+            let Some(value) = node.about.labels.get(&rule.key) else { continue };
+            let (count, is_open) = domains.entry(value).or_default();
+            *count += self.others(room, &node.name, &self.workload, When::AfterDepartures);
+            *is_open = *is_open || (node.is_open() && check_suits(&self.needs, node).is_ok());
+        }
+        domains
+            .into_iter()
+            .filter(|(_, (_, is_open))| *is_open)
+            .map(|(value, (count, _))| (value.clone(), count))
+            .collect()
+    }
+
+    /// Whether placing one task changes what other nodes are like for the next.
+    pub(crate) fn has_domains(&self) -> bool {
+        !self.domains.is_empty()
+    }
+
+    /// Plans the task's arrival on a node.
+    pub(crate) fn take(&self, room: &mut Room<'_>, node: &NodeName) {
+        let claim =
+            Claim { workload: &self.workload, amounts: self.needs.amounts, counted: &self.needs.counted };
+        room.add(node, claim, &self.demand);
+        room.held.insert(self.workload.clone());
+    }
+
+    /// Whether its rules count a task that is only planned. The log would judge a migration without that task.
+    pub(crate) fn counts_held_task(&self, room: &Room<'_>) -> bool {
+        self.partners.iter().any(|partner| room.held.contains(partner))
+            || (self.has_domains() && room.held.contains(&self.workload))
+    }
+
+    /// Keeps the capacity that is about to become free on some node for this task. Returns that node.
+    pub(crate) fn hold<'a>(&self, room: &mut Room<'a>) -> Option<&'a NodeName> {
+        let node = room.being_left().find(|node| self.check(room, node, When::AfterDepartures).is_ok())?;
+        self.take(room, &node.name);
+        Some(&node.name)
+    }
+
+    /// Whether a node can take the task.
+    ///
+    /// # Errors
+    /// The first obstacle, the most lasting kind first.
+    pub(crate) fn check(&self, room: &Room<'_>, node: &Node, when: When) -> Result<(), Obstacle> {
+        feasible_with(&self.needs, node, room.free(node, when))?;
+        for (resource, &needs) in &self.needs.counted {
+            let free = room.free_count(node, resource, when);
+            if needs > free {
+                return Err(Obstacle::Counted { resource: resource.clone(), needs, free });
+            }
+        }
+        // A task starts where its volumes are in any case, and migrates from there.
+        if self.needs.home.is_none() {
+            self.check_neighbors(room, node, when)?;
+        }
+        let load = room.load(&node.name).filter(|_| self.needs.away_from.is_some());
+        match load.map(|load| load.memory_headroom_bytes()).filter(|free| *free < self.demand.memory_bytes) {
+            Some(free) => Err(Obstacle::MemoryInUse {
+                needs: mebibytes(self.demand.memory_bytes),
+                free: mebibytes(free),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the node on which the task runs still meets its hard rules.
+    pub(crate) fn check_own(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
+        check_suits(&self.needs, node)?;
+        self.check_neighbors(room, node, When::AfterDepartures)
+    }
+
+    fn check_neighbors(&self, room: &Room<'_>, node: &Node, when: When) -> Result<(), Obstacle> {
+        self.check_company(room, node)?;
+        match self.avoided.iter().find(|avoided| self.others(room, &node.name, avoided, when) > 0) {
+            Some(workload) => Err(Obstacle::AntiAffinity { workload: workload.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the task must stay away from a workload.
+    pub(crate) fn avoids(&self, workload: &WorkloadName) -> bool {
+        self.avoided.contains(workload)
+    }
+
+    /// Whether a node has a task that must run with this one's workload, and lacks it.
+    pub(crate) fn is_awaited(&self, room: &Room<'_>, node: &NodeName) -> bool {
+        let has = |workload| self.others(room, node, workload, When::AfterDepartures) > 0;
+        self.followers.iter().any(has) && !has(&self.workload)
+    }
+
+    /// The rules about other tasks that no departure from the node can make true: `with`, and strict spread.
+    pub(crate) fn check_company(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
+        if self.needs.home.is_some() {
+            return Ok(());
+        }
+        let is_missing =
+            |partner: &&WorkloadName| self.others(room, &node.name, partner, When::AfterDepartures) == 0;
+        if let Some(workload) = self.partners.iter().find(is_missing) {
+            return Err(Obstacle::Affinity { workload: workload.clone() });
+        }
+        for (rule, counts) in self.domains.iter().filter(|(rule, _)| rule.strict) {
+            let value = node
+                .about
+                .labels
+                .get(&rule.key)
+                .ok_or_else(|| Obstacle::Label { label: rule.key.clone() })?;
+            if counts.get(value) > counts.values().min() {
+                return Err(Obstacle::Skew { key: rule.key.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// How well a node meets the soft rules. A node without a rule's label ranks below all domains.
+    pub(crate) fn fit(&self, room: &Room<'_>, node: &Node) -> Fit {
+        let labels = &node.about.labels;
+        let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels.get(&rule.key)
+        {
+            Some(value) => counts.get(value).copied().unwrap_or(0),
+            None => u32::MAX.into(),
+        };
+        Fit {
+            unmet_preferences: self.needs.affinity.preferred().filter(|rule| !rule.selects(labels)).count(),
+            in_domains: self.domains.iter().map(in_domain).sum(),
+            siblings: self.others(room, &node.name, &self.workload, When::AfterDepartures),
+        }
+    }
+
+    /// How many tasks of a workload a node has beside this task.
+    fn others(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName, when: When) -> u64 {
+        let is_itself = *workload == self.workload && self.needs.away_from.as_ref() == Some(node);
+        room.count(node, workload, when).saturating_sub(is_itself.into())
+    }
+}
+
+/// Rounds down to whole MiB, for people.
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+pub(crate) fn mebibytes(bytes: f32) -> MemoryBytes {
+    MemoryBytes(bytes as u64 >> 20 << 20)
+}

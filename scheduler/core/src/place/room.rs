@@ -1,0 +1,210 @@
+//! The cluster as it will be once the steps that are planned so far are done.
+//!
+//! A migrating task reserves capacity at both ends, because the migration may be aborted. Its load counts only at the target.
+
+use crate::load::{Demand, Loads, NodeLoad};
+use crate::state::{Claim, NodeUse, State, Taken, disk};
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::resources::Amounts;
+use dray_model::spec::WorkloadKind;
+use dray_model::{Desired, MigrationPhase, Node, Task};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The state, the measured load, and what a plan has changed of both.
+#[derive(Debug, Clone)]
+pub struct Room<'a> {
+    state: &'a State,
+    loads: &'a Loads,
+    silent: Option<&'a BTreeSet<NodeName>>,
+    /// What the plan adds to each node.
+    arriving: BTreeMap<NodeName, NodeUse>,
+    /// What is about to leave each node, by the plan or by a migration under way.
+    leaving: BTreeMap<NodeName, NodeUse>,
+    /// The loads that the plan has changed.
+    shifted: BTreeMap<NodeName, NodeLoad>,
+    /// The workloads for whose tasks the plan keeps capacity, although the log knows nothing of that yet.
+    pub(super) held: BTreeSet<WorkloadName>,
+}
+
+/// Whether tasks that are about to leave a node still count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum When {
+    Now,
+    AfterDepartures,
+}
+
+impl<'a> Room<'a> {
+    /// Nothing is planned yet, and no usage is known.
+    pub fn new(state: &'a State) -> Room<'a> {
+        static UNKNOWN: Loads = Loads { nodes: BTreeMap::new(), tasks: Vec::new(), last_migration: None };
+        Room::with_loads(state, &UNKNOWN)
+    }
+
+    /// Nothing is planned yet.
+    pub fn with_loads(state: &'a State, loads: &'a Loads) -> Room<'a> {
+        let mut leaving = BTreeMap::<_, NodeUse>::new();
+        for migration in state.migrations().values().filter(|m| m.is_undecided()) {
+            if let Some(task) = state.task(&migration.task) {
+                leaving.entry(migration.source.clone()).or_default().add(state.claim(task));
+            }
+        }
+        let mut room = Room {
+            state,
+            loads,
+            silent: None,
+            arriving: BTreeMap::new(),
+            leaving,
+            shifted: BTreeMap::new(),
+            held: BTreeSet::new(),
+        };
+        // The loads may be a few seconds old.
+        let later = state
+            .migrations()
+            .values()
+            .rev()
+            .take_while(|m| !loads.tasks.is_empty() && Some(m.id) > loads.last_migration);
+        for migration in later.filter(|m| m.phase != MigrationPhase::Aborted) {
+            if let Some(measured) = loads.task(&migration.task) {
+                room.shift(&migration.source, |load| load.without(&measured.demand));
+                room.shift(&migration.target, |load| load.with(&measured.demand));
+            }
+        }
+        room
+    }
+
+    /// Notes the nodes that the leader doesn't hear from at the moment.
+    #[must_use]
+    pub(crate) fn with_silent(self, silent: &'a BTreeSet<NodeName>) -> Room<'a> {
+        Room { silent: Some(silent), ..self }
+    }
+
+    /// The state as it is.
+    pub fn state(&self) -> &'a State {
+        self.state
+    }
+
+    /// The loads as they were measured.
+    pub(crate) fn loads(&self) -> &'a Loads {
+        self.loads
+    }
+
+    pub(super) fn is_silent(&self, node: &NodeName) -> bool {
+        self.silent.is_some_and(|silent| silent.contains(node))
+    }
+
+    /// Plans a task's arrival on a node.
+    pub(crate) fn add(&mut self, node: &NodeName, claim: Claim<'_>, demand: &Demand) {
+        self.arriving.entry(node.clone()).or_default().add(claim);
+        self.shift(node, |load| load.with(demand));
+    }
+
+    /// Plans a task's departure from its node.
+    pub(crate) fn remove(&mut self, task: &Task) {
+        let Some(node) = &task.node else { return };
+        self.leaving.entry(node.clone()).or_default().add(self.state.claim(task));
+        if let Some(measured) = self.loads.task(&task.id) {
+            self.shift(node, |load| load.without(&measured.demand));
+        }
+    }
+
+    /// Plans a migration.
+    pub(crate) fn migrate(&mut self, task: &Task, target: &NodeName) {
+        let claim = Claim { amounts: self.state.needs(&task.id), ..self.state.claim(task) };
+        self.add(target, claim, &self.demand(task));
+        self.remove(task);
+    }
+
+    /// Counts the tasks that are being stopped as leaving. Call it once.
+    pub(crate) fn remove_stopping(&mut self) {
+        let state = self.state;
+        let tasks = state.unsettled().flat_map(|workload| state.tasks_of(&workload.name));
+        let stops =
+            |task: &&Task| task.desired == Desired::Stop && !state.is_vacant(task) && !state.has_ended(task);
+        tasks.filter(stops).for_each(|task| self.remove(task));
+    }
+
+    /// Plans disk space for a replica.
+    pub(crate) fn take_disk(&mut self, node: &NodeName, bytes: u64) {
+        let amounts = &mut self.arriving.entry(node.clone()).or_default().taken.amounts;
+        *amounts = amounts.plus(disk(bytes));
+    }
+
+    fn shift(&mut self, node: &NodeName, change: impl FnOnce(NodeLoad) -> NodeLoad) {
+        if let Some(load) = self.load(node).copied() {
+            self.shifted.insert(node.clone(), change(load));
+        }
+    }
+
+    /// A node's load, if its usage is known.
+    pub fn load(&self, node: &NodeName) -> Option<&NodeLoad> {
+        self.shifted.get(node).or_else(|| self.loads.nodes.get(node))
+    }
+
+    /// The loads that differ from the measured ones.
+    pub(crate) fn into_shifted(self) -> BTreeMap<NodeName, NodeLoad> {
+        self.shifted
+    }
+
+    /// What a task wants: what was measured, or else what it requests.
+    pub(crate) fn demand(&self, task: &Task) -> Demand {
+        let guess = || Demand::steady(Taken::by(self.state.claim(task).amounts).weight);
+        self.loads.task(&task.id).map_or_else(guess, |measured| measured.demand)
+    }
+
+    /// The nodes that tasks are about to leave.
+    pub(crate) fn being_left(&self) -> impl Iterator<Item = &'a Node> {
+        self.leaving.keys().filter_map(|name| self.state.node(name))
+    }
+
+    /// What is free on a node.
+    pub(crate) fn free(&self, node: &Node, when: When) -> Amounts {
+        node.about.room().minus(self.taken(&node.name, when).amounts)
+    }
+
+    /// What is reserved of a node.
+    pub(crate) fn taken(&self, node: &NodeName, when: When) -> Taken {
+        let [present, arriving, leaving] = self.parts(node, when, |part| part.taken);
+        present.plus(arriving).minus(leaving)
+    }
+
+    /// How much of a counted resource is free on a node.
+    pub(super) fn free_count(&self, node: &Node, resource: &str, when: When) -> u64 {
+        let offered = node.about.capabilities.counted.get(resource).copied().unwrap_or(0);
+        offered.saturating_sub(self.sum(&node.name, when, |part| part.counted.get(resource).copied()))
+    }
+
+    /// How many tasks of a workload a node has.
+    pub(crate) fn count(&self, node: &NodeName, workload: &WorkloadName, when: When) -> u64 {
+        self.sum(node, when, |part| part.workloads.get(workload).copied())
+    }
+
+    /// The workloads that have a task on a node after all departures. A name may come twice.
+    pub(crate) fn workloads_on(&self, node: &NodeName) -> impl Iterator<Item = &WorkloadName> {
+        let parts = [self.state.usage(node)].into_iter().chain(self.arriving.get(node));
+        parts
+            .flat_map(|part| part.workloads.keys())
+            .filter(|name| self.count(node, name, When::AfterDepartures) > 0)
+    }
+
+    /// Whether the plan adds a task of a workload anywhere.
+    pub(super) fn adds(&self, workload: &WorkloadName) -> bool {
+        self.arriving.values().any(|part| part.workloads.contains_key(workload))
+    }
+
+    /// Whether a node runs anything but daemons.
+    pub(crate) fn is_in_use(&self, node: &NodeName) -> bool {
+        let workloads = self.workloads_on(node).filter_map(|name| self.state.workload(name));
+        workloads.into_iter().any(|workload| workload.spec.kind != WorkloadKind::Daemon)
+    }
+
+    fn sum(&self, node: &NodeName, when: When, count: impl Fn(&NodeUse) -> Option<u64>) -> u64 {
+        let [present, arriving, leaving] = self.parts(node, when, |part| count(part).unwrap_or(0));
+        present.saturating_add(arriving).saturating_sub(leaving)
+    }
+
+    fn parts<T: Default>(&self, node: &NodeName, when: When, read: impl Fn(&NodeUse) -> T) -> [T; 3] {
+        let leaving = self.leaving.get(node).filter(|_| when == When::AfterDepartures);
+        [Some(self.state.usage(node)), self.arriving.get(node), leaving]
+            .map(|part| part.map(&read).unwrap_or_default())
+    }
+}

@@ -1,0 +1,162 @@
+//! The service `Balancer`.
+
+use super::error::{of_refusal, parsed};
+use super::migrations::{ids_of, render_blocked};
+use super::{Api, WriteOptions};
+use crate::usage::{self, Detail, with_metrics};
+use dray_model::WorkloadName;
+use dray_model::usage::millis;
+use dray_proto::convert::Invalid;
+use dray_proto::v1 as wire;
+use scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, Trigger};
+use scheduler_core::command::PlannedMigration;
+use scheduler_core::load::{Loads, Metrics, NodeLoad};
+use scheduler_core::{Op, Refusal, State};
+use tonic::{Request, Response, Status};
+use wire::balancer_server::Balancer;
+use wire::explain_request::Subject;
+
+#[tonic::async_trait]
+impl Balancer for Api {
+    async fn get_settings(
+        &self,
+        _: Request<wire::GetBalancerSettingsRequest>,
+    ) -> Result<Response<wire::BalancerSettings>, Status> {
+        Ok(Response::new(self.read(|state| state.balancer().clone().into()).await?))
+    }
+
+    async fn configure(
+        &self,
+        request: Request<wire::ConfigureBalancerRequest>,
+    ) -> Result<Response<wire::BalancerSettings>, Status> {
+        let request = request.into_inner();
+        let hours = |text: &String| {
+            [text]
+                .into_iter()
+                .filter(|text| !text.is_empty())
+                .map(|text| parsed(text, "quietHours"))
+                .collect()
+        };
+        let op = Op::ConfigureBalancer {
+            mode: (request.mode != 0).then(|| request.mode().try_into()).transpose()?,
+            eagerness: request.eagerness,
+            quiet_hours: request.quiet_hours.as_ref().map(hours).transpose()?,
+        };
+        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        Ok(Response::new(self.write(op, options, |state, _| state.balancer().clone().into()).await?))
+    }
+
+    async fn rebalance(
+        &self,
+        request: Request<wire::RebalanceRequest>,
+    ) -> Result<Response<wire::RebalanceResponse>, Status> {
+        let wire::RebalanceRequest { moves_max, request_id, validate_only } = request.into_inner();
+        if !(1..=MIGRATIONS_MAX).contains(&moves_max) {
+            return Err(Invalid::field("movesMax", format!("use 1 to {MIGRATIONS_MAX}")).into());
+        }
+        self.cluster.settle().await?;
+        let planned = with_metrics(&self.cluster, Detail::Histories, |state, metrics, now_ms| {
+            let loads = metrics.loads(state, now_ms);
+            let plan = balance::balance(state, &loads, now_ms, Trigger::User(moves_max));
+            (render_plan(state, &loads, &plan), plan.migrations)
+        });
+        let (response, chosen) = planned.await;
+        let options = WriteOptions { request_id, validate_only };
+        let started = self.write(Op::Rebalance { moves_max, chosen }, options, |state, reply| {
+            self.rendered(state, &ids_of(reply))
+        });
+        Ok(Response::new(wire::RebalanceResponse { migrations: started.await?, ..response }))
+    }
+
+    async fn list_task_usage(
+        &self,
+        request: Request<wire::ListTaskUsageRequest>,
+    ) -> Result<Response<wire::ListTaskUsageResponse>, Status> {
+        let workload = Some(request.into_inner().workload).filter(|name| !name.is_empty());
+        let workload: Option<WorkloadName> = workload.map(|name| parsed(&name, "workload")).transpose()?;
+        self.cluster.settle().await?;
+        let list = |state: &State, metrics: &Metrics, now_ms| {
+            measured_tasks(state, metrics, workload.as_ref(), now_ms)
+        };
+        Ok(Response::new(wire::ListTaskUsageResponse {
+            tasks: with_metrics(&self.cluster, Detail::Histories, list).await,
+        }))
+    }
+
+    async fn explain(
+        &self,
+        request: Request<wire::ExplainRequest>,
+    ) -> Result<Response<wire::ExplainResponse>, Status> {
+        let subject = request.into_inner().subject.ok_or_else(|| Invalid::field("subject", "is missing"))?;
+        let loads = usage::loads(&self.cluster).await;
+        let explain = |state: &State| {
+            let now_ms = self.cluster.handle().now_ms(state);
+            Ok::<_, Status>(match subject {
+                Subject::Task(name) => {
+                    let task = parsed(&name, "task")?;
+                    let task = state.task(&task).ok_or_else(|| of_refusal(Refusal::UnknownTask { task }))?;
+                    balance::explain_task(state, &loads, task, now_ms)
+                }
+                Subject::Node(name) => {
+                    let node = parsed(&name, "node")?;
+                    let node = state.node(&node).ok_or_else(|| of_refusal(Refusal::UnknownNode { node }))?;
+                    balance::explain_node(state, &loads, node, now_ms)
+                }
+            })
+        };
+        let all = self
+            .read(explain)
+            .await??
+            .into_iter()
+            .map(|(topic, text)| wire::Explanation { topic: topic.into(), text });
+        Ok(Response::new(wire::ExplainResponse { explanations: all.collect() }))
+    }
+}
+
+/// Everything but the migrations, which have no names yet.
+fn render_plan(state: &State, loads: &Loads, plan: &BalancePlan) -> wire::RebalanceResponse {
+    let shares = |load: &NodeLoad| wire::LoadShares {
+        cpu_permille: millis(load.cpu_share()),
+        memory_permille: millis(load.memory_share()),
+    };
+    let load = |name: &dray_model::NodeName| {
+        let before = loads.nodes.get(name);
+        wire::NodeLoad {
+            node: name.to_string(),
+            before: before.map(shares),
+            after: plan.loads.get(name).or(before).map(shares),
+        }
+    };
+    let planned = |PlannedMigration { task, reason, .. }: &PlannedMigration| {
+        let expected_freeze_ms = state.task(task).map_or(0, balance::expected_freeze_ms);
+        (task.to_string(), wire::PlannedMigration { reason: reason.clone(), expected_freeze_ms })
+    };
+    wire::RebalanceResponse {
+        migrations: Vec::new(),
+        loads: state.nodes().keys().map(load).collect(),
+        plans: plan.migrations.iter().map(planned).collect(),
+        blocked: plan.blocked.iter().cloned().map(render_blocked).collect(),
+    }
+}
+
+fn measured_tasks(
+    state: &State,
+    metrics: &Metrics,
+    workload: Option<&WorkloadName>,
+    now_ms: u64,
+) -> Vec<wire::MeasuredTask> {
+    let mut all = Vec::new();
+    for node in state.nodes().keys() {
+        let tasks = metrics.of_node(state, node, now_ms).unwrap_or_default().tasks.into_iter();
+        all.extend(tasks.filter(|(task, _)| workload.is_none_or(|name| task.workload == *name)).map(
+            |(task, history)| wire::MeasuredTask {
+                task: task.to_string(),
+                node: node.to_string(),
+                usage: Some(history.last.into()),
+                reserved: Some(state.needs(&task).into()),
+                recommended: balance::recommended_requests(&history).map(Into::into),
+            },
+        ));
+    }
+    all
+}

@@ -1,0 +1,74 @@
+//! Lets any scheduler read the usage that the leader has heard of. A follower fetches a copy for each request.
+
+use crate::cluster::Cluster;
+use dray_model::usage::NodeUsage;
+use dray_proto::convert::{report_from_wire, report_with_histories};
+use dray_proto::v1::raft_client::RaftClient;
+use dray_proto::v1::{KnownUsage, UsageRequest};
+use scheduler_core::State;
+use scheduler_core::load::{Loads, Metrics};
+use std::time::Duration;
+use tonic::Status;
+use tonic::transport::Channel;
+
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How much of the usage a request needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// Only [`Metrics::total`].
+    Totals,
+    Histories,
+}
+
+/// Looks at the state, the leader's metrics and the time. If the leader doesn't answer, no node has recent usage.
+pub(crate) async fn with_metrics<T>(
+    cluster: &Cluster,
+    detail: Detail,
+    look: impl FnOnce(&State, &Metrics, u64) -> T,
+) -> T {
+    let Some(leader) = cluster.leader_channel() else {
+        return cluster.with_metrics(|state, metrics, now_ms| look(state, metrics, now_ms));
+    };
+    let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch(leader, detail)).await;
+    let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long")));
+    let known = fetched.inspect_err(|error| tracing::warn!(%error, "failed to fetch usage from the leader"));
+    cluster.handle().view(|state| {
+        let (mut metrics, now_ms) = (Metrics::default(), cluster.handle().now_ms(state));
+        for KnownUsage { node, usage } in known.unwrap_or_default() {
+            if let Some(node) = node.parse().ok().and_then(|name| state.node(&name)) {
+                metrics.record(state, node, report_from_wire(&usage.unwrap_or_default(), now_ms), now_ms);
+            }
+        }
+        look(state, &metrics, now_ms)
+    })
+}
+
+/// The load of the cluster.
+pub(crate) async fn loads(cluster: &Cluster) -> Loads {
+    with_metrics(cluster, Detail::Histories, |state, metrics, now_ms| metrics.loads(state, now_ms)).await
+}
+
+async fn fetch(leader: Channel, detail: Detail) -> Result<Vec<KnownUsage>, Status> {
+    let request = UsageRequest { totals_only: detail == Detail::Totals };
+    let (mut stream, mut all) = (RaftClient::new(leader).usage(request).await?.into_inner(), Vec::new());
+    while let Some(node) = stream.message().await? {
+        all.push(node);
+    }
+    Ok(all)
+}
+
+/// The leader's answer to a follower.
+pub(crate) fn known(cluster: &Cluster, request: UsageRequest) -> Vec<KnownUsage> {
+    cluster.with_metrics(|state, metrics, now_ms| {
+        let report = |node| match request.totals_only {
+            true => Some((&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() }).into()),
+            false => Some(report_with_histories(&metrics.of_node(state, node, now_ms)?)),
+        };
+        state
+            .nodes()
+            .keys()
+            .filter_map(|node| Some(KnownUsage { usage: Some(report(node)?), node: node.to_string() }))
+            .collect()
+    })
+}

@@ -1,0 +1,309 @@
+//! The balancer on real containers, on nodes whose CPU and memory are really limited.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, Size, with, with_limits};
+use dray_e2e::faults::{Action, Point};
+use dray_e2e::manifest::redis;
+use dray_e2e::view::Migration;
+use dray_e2e::wait;
+use dray_local::Member;
+use serde_json::{Value, json};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const TWO: Size = Size { schedulers: 1, nodes: 2 };
+const TIMEOUT: Duration = Duration::from_secs(180);
+/// Burns CPU for five minutes at most, from when the file `/go` exists.
+const BURN: &str =
+    "until [ -e /go ]; do sleep 0.2; done; timeout 300 sh -c 'while :; do :; done'; sleep 9999";
+/// Takes so many MiB at once, and from when `/go` exists so many more, at so many a second.
+const GROW: &str = "
+import os, sys, time
+first, more, rate = map(int, sys.argv[1:])
+kept = [b'x' * (first << 20)]
+print('started', flush=True)
+while not os.path.exists('/go'): time.sleep(0.1)
+for _ in range(more): kept.append(b'x' * (1 << 20)); time.sleep(1 / rate)
+print('grown', flush=True)
+time.sleep(9999)";
+
+/// Applies a workload of one container. `spec` and `template` have further fields.
+fn apply(
+    cluster: &Cluster,
+    name: &str,
+    mut container: Value,
+    mut spec: Value,
+    mut template: Value,
+) -> Result<()> {
+    container["name"] = "main".into();
+    (template["containers"], template["stopGrace"]) = (json!([container]), "0s".into());
+    (spec["kind"], spec["template"]) = ("service".into(), template);
+    cluster.apply(
+        &json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
+            .to_string(),
+    )
+}
+
+fn start(cluster: &Cluster, name: &str, container: Value) -> Result<()> {
+    apply(cluster, name, container, json!({}), json!({}))?;
+    cluster.running(&format!("{name}-0")).map(drop)
+}
+
+fn burner(resources: &Value) -> Value {
+    json!({ "image": "busybox:1", "command": ["sh", "-c", BURN], "resources": resources })
+}
+
+fn go(cluster: &Cluster, task: &str) -> Result<()> {
+    cluster.ctl(&["exec", task, "--", "sh", "-c", ": >/go"]).map(drop)
+}
+
+fn says(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
+    wait::settled(&format!("{arguments:?} to say {expected:?}"), TIMEOUT, || {
+        let said = cluster.ctl(arguments)?;
+        ensure!(said.contains(expected), "{said}");
+        Ok(())
+    })
+}
+
+/// The first successful migration whose reason starts so.
+fn migration_for(cluster: &Cluster, reason: &str) -> Result<Migration> {
+    wait::until(&format!("a migration for {reason}"), TIMEOUT, || {
+        sleep(Duration::from_millis(300));
+        Ok(cluster
+            .migrations()?
+            .into_iter()
+            .find(|one| one.reason.starts_with(reason) && one.phase == "cleaned"))
+    })
+}
+
+#[test]
+fn a_hot_node_is_relieved_and_a_task_at_its_own_limit_causes_nothing() -> Result<()> {
+    with_limits("hot", Size { schedulers: 3, nodes: 2 }, ("200m", "512Mi"), |cluster| {
+        cluster.import("busybox")?;
+        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        cluster.ctl(&["cordon", "node-2"])?;
+        start(cluster, "limited", burner(&json!({ "limits": { "cpu": "60m" } })))?;
+        // Its limit is above the node's, which cgroup v1 would refuse.
+        start(cluster, "greedy", burner(&json!({ "requests": { "cpu": "60m" }, "limits": { "cpu": "1" } })))?;
+        cluster.ctl(&["uncordon", "node-2"])?;
+        go(cluster, "limited-0")?;
+        says(cluster, &["top", "tasks"], "at its limit")?;
+        // Followers have the usage from the leader.
+        for number in 1..=3 {
+            let socket = cluster.layout().socket(Member::scheduler(number));
+            let on = |words: &[&str], expected| {
+                says(cluster, &[words, &["--socket", &socket.to_string_lossy()]].concat(), expected)
+            };
+            on(&["why", "limited-0"], "node-1 has no contention")?;
+            on(&["get", "node", "node-1", "-o", "json"], "\"used\"")?;
+        }
+        go(cluster, "greedy-0")?;
+        let began = Instant::now();
+        let migration = migration_for(cluster, "CPU: node-1 is at")?;
+        println!("relieved after {:.0?}", began.elapsed());
+        says(cluster, &["why", &migration.task], "CPU: node-1 is at")?;
+        says(cluster, &["describe", "task", &migration.task], "CPU PRESSURE")?;
+        ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
+        Ok(())
+    })
+}
+
+/// B2: a database within its request, and a task that grows far beyond its own, on one node.
+fn database_and_grower(cluster: &Cluster, mib_per_second: &str) -> Result<()> {
+    let python = |arguments: [&str; 3], resources: Value| json!({ "image": "python:3.11", "user": "0", "command": ["python3", "-c", GROW], "args": arguments, "resources": resources });
+    cluster.import("python")?;
+    cluster.ctl(&["cordon", "node-2"])?;
+    start(cluster, "db", python(["280", "0", "1"], json!({ "limits": { "memory": "320Mi" } })))?;
+    start(
+        cluster,
+        "grow",
+        python(["40", "220", mib_per_second], json!({ "requests": { "memory": "16Mi" } })),
+    )?;
+    says(cluster, &["logs", "db-0"], "started")
+}
+
+#[test]
+fn a_node_that_runs_out_of_memory_migrates_a_task_before_the_kernel_kills() -> Result<()> {
+    with_limits("memory", TWO, ("2", "512Mi"), |cluster| {
+        database_and_grower(cluster, "5")?;
+        cluster.ctl(&["uncordon", "node-2"])?;
+        // The target needn't unpack the image in a hurry.
+        start(cluster, "warm", json!({ "image": "python:3.11", "command": ["sleep", "9999"] }))?;
+        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        go(cluster, "grow-0")?;
+        migration_for(cluster, "memory: node-1")?;
+        says(cluster, &["logs", "grow-0"], "grown")?;
+        ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
+        Ok(())
+    })
+}
+
+#[test]
+fn the_kernel_kills_the_task_above_its_request_and_the_message_is_true() -> Result<()> {
+    with_limits("oom", TWO, ("2", "512Mi"), |cluster| {
+        database_and_grower(cluster, "200")?;
+        let score = cluster.ctl(&["exec", "grow-0", "--", "cat", "/proc/self/oom_score_adj"])?;
+        ensure!(score.trim() == "969", "a command in the container has the OOM score {score}");
+        go(cluster, "grow-0")?;
+        says(cluster, &["describe", "task", "grow-0"], "its node ran out of memory")?;
+        let db = cluster.task("db-0")?;
+        ensure!(db.restarts == 0 && db.last_exit.is_none(), "{db:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
+    with("priority", TWO, |cluster| {
+        cluster.import("busybox")?;
+        cluster.ctl(&["cordon", "node-2"])?;
+        let container = burner(&json!({ "requests": { "cpu": "250m" } }));
+        ["frozen", "neighbor"].iter().try_for_each(|name| start(cluster, name, container.clone()))?;
+        cluster.ctl(&["uncordon", "node-2"])?;
+        let class = |task| cluster.cgroup_files(task, "cpu", &["cpu.idle", "cpu.shares", "cpu.weight"]);
+        let normal = class("neighbor-0")?;
+        for kills_agent in [true, false] {
+            let pause = cluster.failpoint("node-1", Point::SourceFrozen, Action::Pause)?;
+            let name = cluster.migrate("frozen-0", "node-2")?;
+            pause.reached()?;
+            let during = (class("neighbor-0")?, class("frozen-0")?);
+            ensure!(during.0[0].trim() == "1" && during.1 == normal, "{during:?}");
+            if kills_agent {
+                cluster.kill("node-1")?;
+            }
+            drop(pause);
+            cluster.up()?;
+            cluster.migration_over(&name)?;
+            wait::settled("the weights to be back", TIMEOUT, || {
+                let after = [class("neighbor-0")?, class("frozen-0")?];
+                ensure!(after.iter().all(|one| *one == normal), "{after:?}");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
+    with_limits("rules", Size { schedulers: 3, nodes: 2 }, ("500m", "512Mi"), |cluster| {
+        let sleeper = |memory: &str| json!({ "image": "busybox:1", "command": ["sleep", "9999"], "resources": { "requests": { "memory": memory } } });
+        cluster.import("busybox")?;
+        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        ["a", "b"].iter().try_for_each(|name| start(cluster, name, sleeper("200Mi")))?;
+        apply(cluster, "large", sleeper("400Mi"), json!({}), json!({}))?;
+        migration_for(cluster, "capacity: large-0")?;
+        cluster.running("large-0")?;
+
+        apply(cluster, "urgent", sleeper("500Mi"), json!({ "priority": 10 }), json!({}))?;
+        says(cluster, &["get", "events"], "Preempted")?;
+        cluster.running("urgent-0")?;
+        cluster.ctl(&["delete", "workload", "urgent", "large", "a", "b", "--wait"])?;
+
+        let scaling = json!({ "maxReplicas": 3, "targetCpu": "20m", "scaleDownDelay": "5s" });
+        apply(
+            cluster,
+            "web",
+            burner(&json!({ "limits": { "cpu": "100m" } })),
+            json!({ "autoscaling": scaling }),
+            json!({}),
+        )?;
+        cluster.running("web-0")?;
+        go(cluster, "web-0")?;
+        says(cluster, &["get", "events"], "from 1 to 3 replicas")?;
+        cluster.running("web-2")?;
+        cluster.ctl(&["local", "add-node"])?;
+        ensure!(migration_for(cluster, "spread:")?.target == "node-3", "the new node got no work");
+
+        // The agents give a new leader the history back, also that of a task that has migrated.
+        cluster.ctl(&["taint", "node", &cluster.task("web-0")?.node, "gpu"])?;
+        let migration = migration_for(cluster, "placement rule")?;
+        sleep(Duration::from_secs(15));
+        let leader = cluster.leader()?;
+        cluster.kill(&leader)?;
+        cluster.leader_after(&leader)?;
+        let node = wait::until("usage", TIMEOUT, || {
+            Ok(Some(cluster.ctl(&["why", &migration.target])?).filter(|said| said.contains("web-0 (")))
+        })?;
+        println!("{node}");
+        says(cluster, &["why", "web-0"], "CPU, and")?;
+        cluster.ctl(&["delete", "workload", "web", "--wait"])?;
+        cluster.ctl(&["local", "start", &leader]).map(drop)
+    })
+}
+
+/// Taints go round the nodes, and the balancer has to keep up, while Redis counts and SQLite checks itself.
+#[test]
+#[ignore = "takes minutes"]
+fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
+    const REPLICAS: u32 = 48;
+    with("automatic", Size { schedulers: 1, nodes: 3 }, |cluster| {
+        ["redis", "python"].iter().try_for_each(|image| cluster.import(image))?;
+        cluster.apply(&redis(REPLICAS, "60s").replace("cpu: 50m", "cpu: 10m"))?;
+        let volumes = json!([{ "name": "data", "mountPath": "/data", "size": "1Gi" }]);
+        let command = ["python3", "-u", "-c", include_str!("sqlite_writers.py")];
+        let sqlite = json!({ "image": "python:3.11", "command": command, "volumes": volumes, "resources": { "limits": { "cpu": "200m" } } });
+        apply(
+            cluster,
+            "sqlite",
+            sqlite,
+            json!({ "replicas": 2, "migration": { "downtimeBudget": "2s" } }),
+            json!({}),
+        )?;
+        let names: Vec<String> = (0..REPLICAS).map(|slot| format!("redis-{slot}")).collect();
+        for name in &names {
+            cluster.running(name)?;
+            says(cluster, &["exec", name, "--", "redis-cli", "set", "own", name], "OK")?;
+        }
+        let clients: Vec<_> =
+            names.iter().step_by(12).map(|name| cluster.count(name, "node-1")).collect::<Result<_>>()?;
+        cluster.ctl(&["balancer", "--mode", "auto"])?;
+        for node in cluster.node_names().iter().cycle().take(8) {
+            cluster.ctl(&["taint", "node", node, "away"])?;
+            at_rest(cluster)?;
+            cluster.ctl(&["taint", "node", node, "away-"])?;
+        }
+        cluster.ctl(&["balancer", "--mode", "off"])?;
+        let migrations = at_rest(cluster)?;
+        let aborted: Vec<_> = cluster
+            .migrations()?
+            .into_iter()
+            .filter(|one| one.phase == "aborted")
+            .map(|one| one.failure)
+            .collect();
+        println!("{migrations} automatic migrations; aborted: {aborted:?}");
+        ensure!(migrations >= 180, "only {migrations} migrations");
+        for name in &names {
+            ensure!(
+                cluster.ctl(&["exec", name, "--", "redis-cli", "get", "own"])?.trim() == name,
+                "{name} has lost its key"
+            );
+        }
+        for task in ["sqlite-0", "sqlite-1"] {
+            let log = cluster.ctl(&["logs", task])?;
+            ensure!(!log.is_empty() && log.lines().all(|line| line.starts_with("good ")), "{task}: {log}");
+        }
+        ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
+        let errors: Vec<_> = clients.into_iter().flat_map(|client| client.stop().errors).collect();
+        ensure!(errors.is_empty(), "{errors:?}");
+        Ok(())
+    })
+}
+
+/// Waits until two rounds of the balancer have started nothing. Returns how many migrations there have been.
+fn at_rest(cluster: &Cluster) -> Result<u32> {
+    let look = || {
+        let all = cluster.migrations()?;
+        let last = all
+            .last()
+            .map_or(Ok(0), |last| last.name.trim_start_matches("m-").parse())
+            .context("a number")?;
+        anyhow::Ok(all.iter().all(Migration::is_over).then_some(last))
+    };
+    wait::until("the balancer to rest", 3 * TIMEOUT, || {
+        let before = look()?;
+        sleep(Duration::from_secs(5));
+        Ok(look()?.filter(|now| before == Some(*now)))
+    })
+}

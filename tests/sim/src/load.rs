@@ -1,0 +1,329 @@
+//! A cluster without faults for trying the balancer: the shipped state, metrics and planner, and nodes that share their CPUs
+//! among what their tasks want. The planner sees only what the tasks get. Migrations take no time.
+
+use dray_model::assignment::{MigrationReport, TaskReport};
+use dray_model::migration::{Engine, Milestone, Side};
+use dray_model::node::{About, Capabilities};
+use dray_model::placement::Counted;
+use dray_model::resources::Amounts;
+use dray_model::usage::{History, NodeUsage, TaskUsage, UsageHistories, millis};
+use dray_model::{Desired, Migration, MigrationPhase, NodeName, TaskId, TaskPhase, WorkloadName};
+use scheduler_core::balance::Balancer;
+use scheduler_core::load::{Loads, Metrics};
+use scheduler_core::plan::Config;
+use scheduler_core::{Command, Op, Refusal, Reply, State, apply, plan};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+/// What a task wants: cores, and bytes of memory.
+pub type Wants = (f32, u64);
+
+/// The cluster.
+#[derive(Debug)]
+pub struct Model {
+    /// The replicated state.
+    pub state: State,
+    /// The leader's time.
+    pub now_ms: u64,
+    /// What the leader has heard.
+    pub metrics: Metrics,
+    balancer: Balancer,
+}
+
+impl Default for Model {
+    fn default() -> Model {
+        let state = State::new("10.88.0.0/16".parse().expect("a valid range"));
+        Model { state, now_ms: 0, metrics: Metrics::default(), balancer: Balancer::new(0) }
+    }
+}
+
+/// The name of the node with this index.
+pub fn node_name(index: usize) -> NodeName {
+    format!("n{index:05}").parse().expect("a valid name")
+}
+
+/// The index in the name of a node or a workload.
+pub fn index_of(name: &str) -> usize {
+    name[1..].parse().expect("a name of the model")
+}
+
+impl Model {
+    /// Applies a command.
+    ///
+    /// # Errors
+    /// The state machine's refusal.
+    pub fn apply(&mut self, op: Op) -> Result<Reply, Refusal> {
+        let index = self.state.applied() + 1;
+        apply(&mut self.state, index, &Command::new(self.now_ms, op)).result
+    }
+
+    fn must(&mut self, op: Op) {
+        self.apply(op).expect("the model's own command is accepted");
+    }
+
+    /// Adds a node. Nodes are in three zones, in turn.
+    pub fn add_node(&mut self, cpu_millis: u64, memory_bytes: u64, counted: Counted) {
+        let index = self.state.nodes().len();
+        let ip = Ipv4Addr::from(0xC612_0000 + u32::try_from(index).expect("few nodes"));
+        let engines = [Engine::WriteProtect].into();
+        let about = About {
+            boot_id: "1".into(),
+            labels: [("zone".into(), format!("z{}", index % 3))].into(),
+            capacity: Amounts { cpu_millis, memory_bytes, pids: 1 << 20, disk_bytes: 0 },
+            peer_address: SocketAddr::from((ip, 7100)),
+            underlay_ip: ip,
+            capabilities: Capabilities { criu: "4.2.1".into(), engines, counted, ..Capabilities::default() },
+        };
+        self.must(Op::RegisterNode { name: node_name(index), about: Box::new(about) });
+        if index == 0 {
+            self.must(Op::ImportImage {
+                node: node_name(0),
+                reference: "app:1".into(),
+                digest: "sha256:1".into(),
+                size_bytes: 1,
+            });
+        }
+    }
+
+    /// Adds a workload with these requests, and these further fields in its template.
+    ///
+    /// # Errors
+    /// The state machine's refusal.
+    pub fn add_workload(
+        &mut self,
+        index: usize,
+        replicas: u32,
+        requests: &Value,
+        mut template: Value,
+    ) -> Result<WorkloadName, Refusal> {
+        let name: WorkloadName = format!("w{index:05}").parse().expect("a valid name");
+        template["containers"] =
+            json!([{"name": "main", "image": "app:1", "resources": {"requests": requests}}]);
+        let spec =
+            serde_json::from_value(json!({"kind": "service", "replicas": replicas, "template": template}));
+        let spec = Box::new(spec.expect("a valid spec"));
+        self.apply(Op::ApplyWorkload { name: name.clone(), labels: BTreeMap::new(), spec, etag: None })
+            .map(|_| name)
+    }
+
+    /// Creates a task and starts it on a node.
+    ///
+    /// # Errors
+    /// The node can't take it. It is pending then.
+    pub fn place(&mut self, workload: &WorkloadName, slot: u32, node: usize) -> Result<(), Refusal> {
+        let task = TaskId { workload: workload.clone(), slot };
+        self.must(Op::CreateTask { workload: workload.clone(), slot });
+        self.apply(Op::Place { task: task.clone(), node: node_name(node) })?;
+        self.obey(&task);
+        Ok(())
+    }
+
+    /// Lets the leader place what waits.
+    pub fn settle(&mut self) {
+        loop {
+            let steps = plan(&self.state, self.now_ms, &Config::default()).steps;
+            if steps.is_empty() {
+                return;
+            }
+            for op in steps.into_iter().map(|step| step.op) {
+                self.must(op.clone());
+                if let Op::Place { task, .. } | Op::StopTask { task } = op {
+                    self.obey(&task);
+                }
+            }
+        }
+    }
+
+    fn obey(&mut self, id: &TaskId) {
+        let task = self.state.task(id).expect("the task exists");
+        let report = TaskReport {
+            task: id.clone(),
+            epoch: task.epoch,
+            phase: if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped },
+            message: String::new(),
+            restarts: 0,
+            last_exit: None,
+            since_ms: self.now_ms,
+            containers: Vec::new(),
+            motion: Default::default(),
+            retry_ms: 0,
+            paused: false,
+            unready: false,
+        };
+        self.report(&task.node.clone().expect("it has a node"), vec![report], Vec::new());
+    }
+
+    fn report(&mut self, node: &NodeName, tasks: Vec<TaskReport>, migrations: Vec<MigrationReport>) {
+        self.must(Op::Report {
+            node: node.clone(),
+            session: self.state.session(node).unwrap_or(0),
+            tasks,
+            migrations,
+            images: Vec::new(),
+            checkpoints: Vec::new(),
+            all_checkpoints: false,
+            discarded_volumes: Vec::new(),
+            copies: Vec::new(),
+            disk_pressure: None,
+        });
+    }
+
+    /// Lets time pass, after which all nodes report. Returns how many cores the tasks of each node have wanted.
+    pub fn run_for(&mut self, ms: u64, wants: impl Fn(&TaskId) -> Wants) -> Vec<f32> {
+        let first = History::from_slots(&[], 0, 0, self.now_ms);
+        self.now_ms += ms;
+        let measure = |node: &dray_model::Node| {
+            let all: Vec<_> =
+                self.state.tasks_on(&node.name).map(|task| (task.id.clone(), wants(&task.id))).collect();
+            let wanted: f32 = all.iter().map(|(_, (cores, _))| cores).sum();
+            let overload = (wanted * 1000.0 / node.about.capacity.cpu_millis as f32).max(1.0);
+            let usage = |(cores, bytes): Wants| TaskUsage {
+                cpu_millis: millis(cores / overload),
+                cpu_pressure_permille: Some(if overload > 1.0 { 500 } else { 0 }),
+                working_set_bytes: bytes,
+                unreclaimable_bytes: bytes,
+                ..TaskUsage::default()
+            };
+            // A task's first sample covers the whole period.
+            let histories = UsageHistories {
+                tasks: all.iter().map(|(id, _)| (id.clone(), first.clone())).collect(),
+                other: None,
+            };
+            let tasks = all.into_iter().map(|(id, wants)| (id, usage(wants))).collect();
+            self.metrics.record(
+                &self.state,
+                node,
+                (NodeUsage { tasks, ..NodeUsage::default() }, histories),
+                self.now_ms,
+            );
+            wanted
+        };
+        self.state.nodes().values().map(measure).collect()
+    }
+
+    /// The load as the leader sees it.
+    pub fn loads(&self) -> Loads {
+        self.metrics.loads(&self.state, self.now_ms)
+    }
+
+    /// One round of the leader's balancer. Returns the migrations, which have succeeded.
+    pub fn balance(&mut self) -> Vec<Migration> {
+        let (loads, mut done) = (self.loads(), Vec::new());
+        for op in self.balancer.round(&self.state, &loads, self.now_ms) {
+            let planned = if let Op::Rebalance { chosen, .. } = &op { chosen.len() } else { 0 };
+            if let Reply::Migrations { ids } = self.apply(op).expect("the balancer's command is accepted") {
+                assert_eq!(ids.len(), planned, "the log refuses a planned migration");
+                done.extend(ids.iter().filter_map(|id| self.state.migration(*id).cloned()));
+            }
+        }
+        done.iter().for_each(|migration| self.complete(migration));
+        done
+    }
+
+    fn complete(&mut self, migration: &Migration) {
+        let (id, source, target) = (migration.id, &migration.source, &migration.target);
+        self.must(Op::ReserveMigration {
+            id,
+            limits: [source, target].map(|node| (node.clone(), u32::MAX)).into(),
+            link_limit: None,
+        });
+        let report = |side, milestone| {
+            vec![MigrationReport { migration: id, side, milestone, figures: Default::default() }]
+        };
+        for milestone in [Milestone::Prepared, Milestone::Restored, Milestone::Resumed] {
+            self.report(target, Vec::new(), report(Side::Target, milestone));
+        }
+        self.report(source, Vec::new(), report(Side::Source, Milestone::Cleaned));
+        assert!(self.state.migration(id).is_none_or(|over| over.phase == MigrationPhase::Cleaned));
+    }
+}
+
+/// One day of tasks without requests, in steps of five minutes.
+#[derive(Debug, Clone, Default)]
+pub struct Day {
+    /// What each task wants in each step.
+    pub wants: Vec<Vec<Wants>>,
+    /// The node on which each task starts.
+    pub start: Vec<usize>,
+    /// How many nodes there are.
+    pub nodes: usize,
+    /// The cores of each node.
+    pub cores: u64,
+}
+
+/// What came of a [`Day`].
+#[derive(Debug, Clone, Default)]
+pub struct Replay {
+    /// For each step after the first: the cores that each node's tasks wanted, and how many nodes had tasks.
+    pub steps: Vec<(Vec<f32>, usize)>,
+    /// The migrations, each with its step.
+    pub migrations: Vec<(usize, Migration)>,
+}
+
+/// The length of a step.
+pub const STEP_MS: u64 = 300_000;
+
+impl Day {
+    /// Balances after each step; the placement then has to carry the next.
+    pub fn replay(&self, mode: dray_model::balancer::BalancerMode) -> Replay {
+        let (mut model, mut replay) = (Model::default(), Replay::default());
+        (0..self.nodes).for_each(|_| model.add_node(self.cores * 1000, 1 << 50, Counted::new()));
+        model.must(Op::ConfigureBalancer { mode: Some(mode), eagerness: None, quiet_hours: None });
+        for (index, node) in self.start.iter().enumerate() {
+            let name = model.add_workload(index, 1, &json!({}), json!({})).expect("a valid workload");
+            model.place(&name, 0, *node).expect("a task without requests fits");
+        }
+        let steps = self.wants.first().map_or(0, Vec::len);
+        for step in 0..steps {
+            let wanted = model.run_for(STEP_MS, |task| self.wants[index_of(task.workload.as_str())][step]);
+            let in_use =
+                model.state.nodes().keys().filter(|node| !model.state.usage(node).tasks.is_empty()).count();
+            replay.steps.extend((step > 0).then_some((wanted, in_use)));
+            if step + 1 < steps {
+                replay.migrations.extend(model.balance().into_iter().map(|migration| (step, migration)));
+            }
+        }
+        replay
+    }
+}
+
+/// `numpy.random.default_rng(1)`, which is PCG64. With it, replays start from the same placement as the reference model's.
+#[derive(Debug)]
+pub struct NumpyRng(u128);
+
+impl Default for NumpyRng {
+    fn default() -> NumpyRng {
+        NumpyRng(207_833_532_711_051_698_738_587_646_355_624_148_094)
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the generator is defined by its truncations")]
+impl NumpyRng {
+    fn next(&mut self) -> u64 {
+        const MULTIPLIER: u128 = 0x2360_ED05_1FC6_5DA4_4385_DF64_9FCC_F645;
+        self.0 =
+            self.0.wrapping_mul(MULTIPLIER).wrapping_add(194_290_289_479_364_712_180_083_596_243_593_368_443);
+        ((self.0 >> 64) as u64 ^ self.0 as u64).rotate_right((self.0 >> 122) as u32)
+    }
+
+    /// A number from `low` to `high`.
+    pub fn uniform(&mut self, low: f64, high: f64) -> f32 {
+        (low + (high - low) * (self.next() >> 11) as f64 / (1u64 << 53) as f64) as f32
+    }
+
+    /// The numbers below `count`, shuffled.
+    pub fn permutation(mut self, count: usize) -> Vec<usize> {
+        let mut words =
+            std::iter::repeat_with(|| self.next()).flat_map(|word| [word as u32, (word >> 32) as u32]);
+        let mut all: Vec<usize> = (0..count).collect();
+        for at in (1..count).rev() {
+            let mask = (at + 1).next_power_of_two() - 1;
+            all.swap(
+                at,
+                words.by_ref().map(|word| word as usize & mask).find(|other| *other <= at).unwrap_or(at),
+            );
+        }
+        all
+    }
+}

@@ -1,0 +1,199 @@
+//! The balancer in a closed loop with modelled nodes: the cases in which other balancers never rest, and properties of any plan.
+
+use dray_model::balancer::BalancerMode;
+use dray_model::placement::Counted;
+use dray_model::{NodeName, TaskId};
+use dray_sim::load::{Day, Model, NumpyRng, STEP_MS, index_of};
+use proptest::prelude::*;
+use scheduler_core::balance::{Trigger, balance};
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// One day on nodes of four cores. The balancer must rest after three hours, and after at most so many migrations.
+#[track_caller]
+fn check(
+    nodes: usize,
+    start: Vec<usize>,
+    mut cores: impl FnMut(usize, usize) -> f32,
+    expected: std::ops::RangeInclusive<usize>,
+) {
+    let wants =
+        (0..start.len()).map(|task| (0..288).map(|step| (cores(task, step), 1 << 30)).collect()).collect();
+    let migrations = Day { wants, start, nodes, cores: 4 }.replay(BalancerMode::Auto).migrations;
+    let steps: Vec<usize> = migrations.iter().map(|(step, _)| *step).collect();
+    assert!(
+        expected.contains(&steps.len()) && steps.iter().all(|step| *step < 36),
+        "migrations in the steps {steps:?}"
+    );
+}
+
+fn in_turn(tasks: usize, nodes: usize) -> Vec<usize> {
+    (0..tasks).map(|task| task % nodes).collect()
+}
+
+#[test]
+fn nothing_migrates_where_nothing_helps() {
+    // A task that fills any node; all nodes too full; idle and uneven; noise around the knee.
+    check(3, vec![0, 1, 2], |task, _| if task == 0 { 3.9 } else { 0.1 }, 0..=0);
+    check(3, in_turn(16, 3), |_, _| 1.0, 0..=0);
+    check(3, vec![0; 12], |_, _| 0.05, 0..=0);
+    let mut rng = NumpyRng::default();
+    check(3, in_turn(12, 3), |_, _| rng.uniform(0.4, 1.2), 0..=0);
+}
+
+#[test]
+fn busy_tasks_spread_out_and_rest() {
+    check(4, vec![0; 12], |_, _| 1.0, 8..=9);
+}
+
+#[test]
+fn groups_that_peak_in_turn_are_mixed_and_rest() {
+    let cores = |task: usize, step: usize| if (step / 3 + task / 4) % 2 == 1 { 1.3 } else { 0.1 };
+    check(2, (0..8).map(|task| task / 4).collect(), cores, 2..=4);
+}
+
+#[test]
+fn the_generator_is_numpys() {
+    assert_eq!(NumpyRng::default().permutation(10), [8, 4, 7, 0, 1, 2, 5, 9, 6, 3]);
+}
+
+#[test]
+fn a_node_that_reports_absurd_usage_causes_a_bounded_number_of_migrations() {
+    let workloads: Vec<_> =
+        (0..4).map(|node| Workload { starts: vec![node; 3], cores: 0.3, mib: 10, rule: 0 }).collect();
+    let mut model = build(4, &workloads);
+    let mut migrations = 0;
+    // For six hours, the first node claims everything and nothing in turn.
+    for step in 0..720 {
+        let there: BTreeSet<TaskId> = model.state.usage(&dray_sim::load::node_name(0)).tasks.clone();
+        let lie = if step / 4 % 2 == 0 { (1e9, u64::MAX) } else { (0.0, 1) };
+        model.run_for(30_000, |task| if there.contains(task) { lie } else { (0.3, 10 << 20) });
+        migrations += model.balance().len();
+    }
+    assert!(migrations <= 12 * 6, "{migrations} migrations: more than one per task and hour");
+}
+
+#[test]
+fn three_busy_tasks_on_two_nodes_stay() {
+    let workloads = [0, 0, 1].map(|node| Workload { starts: vec![node], cores: 2.0, mib: 1, rule: 0 });
+    let mut model = build(2, &workloads);
+    for _ in 0..48 {
+        step(&mut model, &workloads);
+        assert!(model.balance().is_empty());
+    }
+}
+
+#[test]
+fn a_task_does_not_follow_a_partner_that_is_still_pending() {
+    let workloads = [(vec![0, 0, 0], 0.0, 4), (vec![0], 2.0, 5), (vec![1, 0], 2.5, 0), (vec![2], 0.0, 1)];
+    let workloads = workloads.map(|(starts, cores, rule)| Workload { starts, cores, mib: 1, rule });
+    let mut model = build(4, &workloads);
+    for _ in 0..6 {
+        step(&mut model, &workloads);
+        // It panics if the log refuses a part of the plan.
+        model.balance();
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Workload {
+    starts: Vec<usize>,
+    cores: f32,
+    mib: u64,
+    rule: u8,
+}
+
+fn workloads(rules: u8) -> impl Strategy<Value = Vec<Workload>> {
+    let one = (prop::collection::vec(0..6usize, 1..4), 0.0..3.0f32, 1..400u64, 0..rules);
+    prop::collection::vec(
+        one.prop_map(|(starts, cores, mib, rule)| Workload { starts, cores, mib, rule }),
+        1..8,
+    )
+}
+
+/// Nodes of four cores and 1 GiB. A task that its first node refuses is placed by the leader, or waits.
+fn build(nodes: usize, workloads: &[Workload]) -> Model {
+    let mut model = Model::default();
+    (0..nodes).for_each(|_| model.add_node(4_000, 1 << 30, Counted::new()));
+    for (index, workload) in workloads.iter().enumerate() {
+        let template = match workload.rule {
+            1 => json!({"affinity": {"awayFrom": ["w00000"]}}),
+            2 => json!({"affinity": {"nodes": [{"require": "zone!=z0"}]}}),
+            3 => json!({"affinity": {"nodes": [{"prefer": "zone=z1"}]}}),
+            4 => json!({"topologySpread": [{"key": "zone", "strict": index % 2 == 0}]}),
+            5 if index > 0 => json!({"affinity": {"with": ["w00000"]}}),
+            _ => json!({}),
+        };
+        let replicas = u32::try_from(workload.starts.len()).expect("few replicas");
+        let name = model
+            .add_workload(index, replicas, &json!({"memory": "100Mi"}), template)
+            .expect("a valid workload");
+        (0..replicas)
+            .zip(&workload.starts)
+            .for_each(|(slot, node)| drop(model.place(&name, slot, node % nodes)));
+    }
+    model.settle();
+    model
+}
+
+fn step(model: &mut Model, workloads: &[Workload]) {
+    model.run_for(STEP_MS, |task| {
+        let workload = &workloads[index_of(task.workload.as_str())];
+        (workload.cores, workload.mib << 20)
+    });
+}
+
+/// Whether a task's node breaks a hard rule about labels or anti-affinity.
+fn breaks_a_rule(model: &Model, workloads: &[Workload], task: &TaskId, node: &NodeName) -> bool {
+    let (own, rule) = (index_of(task.workload.as_str()), |index: usize| workloads[index].rule);
+    let others = model
+        .state
+        .tasks_on(node)
+        .filter(|other| other.id != *task)
+        .map(|other| index_of(other.id.workload.as_str()));
+    let mut clashes = others.map(|other| (rule(own) == 1 && other == 0) || (rule(other) == 1 && own == 0));
+    clashes.any(|clash| clash) || (rule(own) == 2 && index_of(node.as_str()).is_multiple_of(3))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn every_migration_for_load_lowers_the_cost(nodes in 2..6usize, workloads in workloads(6)) {
+        let mut model = build(nodes, &workloads);
+        for _ in 0..6 {
+            step(&mut model, &workloads);
+            let measured = model.loads();
+            let mut loads = measured.nodes.clone();
+            for planned in balance(&model.state, &measured, model.now_ms, Trigger::Automatic).migrations {
+                let source = model.state.task(&planned.task).and_then(|task| task.node.clone()).expect("it runs");
+                let (demand, from, to) = (&measured.task(&planned.task).expect("it is measured").demand, loads[&source], loads[&planned.target]);
+                let (left, joined) = (from.without(demand), to.with(demand));
+                let is_for_load = ["CPU:", "memory:"].iter().any(|why| planned.reason.starts_with(why));
+                // The plan also counts the capacity that it keeps for pending tasks, which these loads lack.
+                let is_for_load = is_for_load && model.state.waiting().next().is_none();
+                prop_assert!(!is_for_load || left.cost() + joined.cost() < from.cost() + to.cost(), "{planned:?}");
+                prop_assert!(joined.memory_share() <= 0.951, "{planned:?} overfills memory");
+                loads.extend([(source, left), (planned.target, joined)]);
+            }
+            model.balance();
+        }
+    }
+
+    #[test]
+    fn a_fixed_load_comes_to_rest_and_no_migration_breaks_a_rule(nodes in 2..6usize, workloads in workloads(6), consolidates: bool) {
+        let mut model = build(nodes, &workloads);
+        let mode = consolidates.then_some(BalancerMode::Consolidate);
+        model.apply(scheduler_core::Op::ConfigureBalancer { mode, eagerness: None, quiet_hours: None }).expect("valid settings");
+        for nth in 0..288 {
+            step(&mut model, &workloads);
+            for migration in model.balance() {
+                prop_assert!(nth < 192, "still migrating after 16 hours: {}: {}", migration.task, migration.reason);
+                prop_assert!(!breaks_a_rule(&model, &workloads, &migration.task, &migration.target), "{migration:?}");
+                let target = model.state.node(&migration.target).expect("it exists");
+                prop_assert!(model.state.used(&target.name).fits(target.about.room()));
+            }
+            model.settle();
+        }
+    }
+}
