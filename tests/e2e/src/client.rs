@@ -167,7 +167,10 @@ pub fn enter(netns: &Path) -> Result<()> {
 }
 
 /// Enters the namespace with this thread only, and connects; the service may just be starting.
-pub(crate) fn connected(netns: Option<&Path>, address: SocketAddr) -> Result<TcpStream> {
+///
+/// # Errors
+/// When there is no connection within 20 s.
+pub fn connected(netns: Option<&Path>, address: SocketAddr) -> Result<TcpStream> {
     netns.map_or(Ok(()), enter)?;
     let stream = crate::wait::until(&format!("a connection to {address}"), CONNECT_LIMIT, || {
         Ok(Some(TcpStream::connect_timeout(&address, Duration::from_secs(1))?))
@@ -207,7 +210,10 @@ fn record(tally: &Mutex<Tally>, value: u64, at_us: u64, took: Duration) {
 }
 
 /// Reads `:<number>\r\n`.
-fn read_integer(replies: &mut impl BufRead) -> Result<u64> {
+///
+/// # Errors
+/// When something else comes, or nothing.
+pub fn read_integer(replies: &mut impl BufRead) -> Result<u64> {
     let mut line = String::new();
     let length = replies.read_line(&mut line).context("receive")?;
     ensure!(length > 0, "the connection was closed");

@@ -1,7 +1,9 @@
-//! The main job from start to end: a cluster; Redis moves there and back under a client on one connection, and the
+//! The main job from start to end. First the balancer relieves a hot node by itself. Then Redis moves there and back under a client on one connection, and the
 //! leader dies in between; PostgreSQL is drained off a node and back under pgbench.
 
 mod act;
+mod balancing;
+mod chart;
 mod database;
 mod redis;
 mod table;
@@ -30,6 +32,7 @@ fn run() -> Result<()> {
     interrupt::takes_down(NAME)?;
     let began = Instant::now();
     let say = |text: &str| println!("[{:5.1} s] {text}", began.elapsed().as_secs_f32());
+    let balanced = balancing::perform(NAME, &say)?;
     say("clusterctl local up: 3 schedulers, 3 nodes");
     let mut acts = Vec::new();
     with(NAME, SIZE, |cluster| {
@@ -37,7 +40,7 @@ fn run() -> Result<()> {
         Ok(())
     })?;
     say("cleaned up: no process, namespace, mount, cgroup, link or address is left");
-    println!("\nWhat was shown, and checked:");
+    println!("\nWhat was shown, and checked:\n{balanced}");
     acts.iter().for_each(|act| println!("{}", act.shown()));
     Ok(())
 }

@@ -1,0 +1,162 @@
+//! Three services share one small node. Their load rises, latency climbs, Dray migrates by itself, and latency falls.
+
+use crate::chart::{Timeline, svg};
+use anyhow::{Context, Result, anyhow, ensure};
+use dray_e2e::client::{connected, read_integer};
+use dray_e2e::cluster::{Cluster, Size, repository, with_limits};
+use dray_e2e::manifest::redis;
+use serde_json::Value;
+use std::io::{BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+const SERVICES: [&str; 3] = ["cart", "search", "profile"];
+const NODE_CPU: &str = "400m";
+/// The CPU time of one request, and the time between two requests of a client before and after the load rises.
+const REQUEST_CPU: Duration = Duration::from_millis(3);
+const CALM_PERIOD: Duration = Duration::from_millis(60);
+const BUSY_PERIOD: Duration = Duration::from_millis(13);
+/// When the load rises, and when the act ends, in seconds.
+const RISE_S: f32 = 20.0;
+const END_S: f32 = 130.0;
+
+/// Returns what was shown, in sentences.
+pub(crate) fn perform(name: &str, say: &dyn Fn(&str)) -> Result<String> {
+    say(&format!("clusterctl local up --node-cpu {NODE_CPU}: 3 small nodes"));
+    let mut shown = String::new();
+    with_limits(name, Size { schedulers: 1, nodes: 3 }, (NODE_CPU, "512Mi"), |cluster| {
+        let timeline = record(cluster, &start(cluster, say)?, say)?;
+        shown = sum_up(&timeline)?;
+        let file = repository().join("target/balancing.svg");
+        std::fs::write(&file, svg(&timeline)).with_context(|| file.display().to_string())?;
+        say("the timeline is in target/balancing.svg");
+        Ok(())
+    })?;
+    Ok(shown)
+}
+
+/// Starts the services on node-1, and connects a client to each.
+fn start(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
+    cluster.import("redis")?;
+    cluster.ctl(&["balancer", "--mode", "auto"])?;
+    let others = |verb| ["node-2", "node-3"].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop));
+    others("cordon")?;
+    let connect = |name: &&str| {
+        cluster.apply(&redis(1, "60s").replacen("name: redis", &format!("name: {name}"), 1))?;
+        let address = SocketAddr::new(cluster.running(&format!("{name}-0"))?.ip.into(), 6379);
+        let netns = cluster.netns("node-3")?;
+        std::thread::spawn(move || connected(Some(&netns), address))
+            .join()
+            .map_err(|_| anyhow!("a client panicked"))?
+    };
+    let streams = SERVICES.iter().map(connect).collect();
+    others("uncordon")?;
+    say(&format!("{} run on node-1, each with a client on one connection", SERVICES.join(", ")));
+    streams
+}
+
+fn record(cluster: &Cluster, streams: &[TcpStream], say: &dyn Fn(&str)) -> Result<Timeline> {
+    let (loops, began) = (calibrate(&streams[0])?, Instant::now());
+    let mut timeline = Timeline { rise_s: RISE_S, end_s: END_S, ..Timeline::default() };
+    scope(|scope| {
+        let clients: Vec<_> =
+            streams.iter().map(|stream| scope.spawn(move || work(stream, loops, began))).collect();
+        watch(cluster, began, &mut timeline, say)?;
+        for client in clients {
+            timeline.latencies.extend(
+                client.join().map_err(|_| anyhow!("a client panicked"))?.context("a client saw an error")?,
+            );
+        }
+        Ok(timeline)
+    })
+}
+
+/// Notes the load and the migrations until the act ends.
+fn watch(cluster: &Cluster, began: Instant, timeline: &mut Timeline, say: &dyn Fn(&str)) -> Result<()> {
+    let mut has_risen = false;
+    while began.elapsed().as_secs_f32() < END_S {
+        sleep(Duration::from_secs(2));
+        let at_s = began.elapsed().as_secs_f32();
+        if at_s >= RISE_S && !std::mem::replace(&mut has_risen, true) {
+            say("the clients send almost five times as many requests");
+        }
+        let nodes: Value = serde_json::from_str(&cluster.ctl(&["top", "nodes", "-o", "json"])?)?;
+        let percent = |node: &Value| {
+            100 * node["used"]["cpuMillis"].as_u64().unwrap_or(0)
+                / node["capacity"]["cpuMillis"].as_u64().unwrap_or(1)
+        };
+        timeline.loads.push((at_s, nodes["items"].as_array().into_iter().flatten().map(percent).collect()));
+        for migration in
+            cluster.migrations()?.iter().filter(|one| one.phase == "cleaned").skip(timeline.migrations.len())
+        {
+            let what = format!("{} to {}", migration.task, migration.target);
+            say(&format!(
+                "Dray migrated {what} (frozen for {} ms). {}",
+                migration.freeze_us / 1000,
+                migration.reason
+            ));
+            timeline.migrations.push((at_s, what));
+        }
+    }
+    Ok(())
+}
+
+/// One request: Redis computes for a while, and counts.
+fn request(mut stream: &TcpStream, loops: u64) -> Result<(u64, Duration)> {
+    let (script, began) =
+        (format!("local x=0 for i=1,{loops} do x=x+i end return redis.call('incr','n')"), Instant::now());
+    stream
+        .write_all(format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len()).as_bytes())?;
+    Ok((read_integer(&mut BufReader::new(stream))?, began.elapsed()))
+}
+
+/// How many loops take [`REQUEST_CPU`] on this machine.
+fn calibrate(stream: &TcpStream) -> Result<u64> {
+    const LOOPS: u64 = 300_000;
+    let timed =
+        |_| request(stream, LOOPS).map(|(_, took)| took).inspect(|_| sleep(Duration::from_millis(30)));
+    let mut times = (0..15).map(timed).collect::<Result<Vec<_>>>()?;
+    times.sort();
+    Ok(u64::try_from(u128::from(LOOPS) * REQUEST_CPU.as_micros() / times[3].as_micros().max(1))?)
+}
+
+/// Sends requests at a fixed pace. Returns when each was sent, in seconds, and how long it took, in milliseconds.
+fn work(stream: &TcpStream, loops: u64, began: Instant) -> Result<Vec<(f32, f32)>> {
+    let (mut latencies, mut last, mut due) = (Vec::new(), None, began);
+    while began.elapsed().as_secs_f32() < END_S {
+        let at_s = began.elapsed().as_secs_f32();
+        let (count, took) = request(stream, loops)?;
+        ensure!(
+            last.replace(count).is_none_or(|last| count == last + 1),
+            "a count was lost or repeated before {count}"
+        );
+        latencies.push((at_s, took.as_secs_f32() * 1000.0));
+        // A client that has fallen behind catches up, but with no more than a few requests.
+        due = (due + if at_s < RISE_S { CALM_PERIOD } else { BUSY_PERIOD })
+            .max(Instant::now() - 10 * BUSY_PERIOD);
+        sleep(due.saturating_duration_since(Instant::now()));
+    }
+    Ok(latencies)
+}
+
+fn sum_up(timeline: &Timeline) -> Result<String> {
+    let first_s = timeline.migrations.first().context("the balancer migrated nothing")?.0;
+    let phases: [(&str, Range<f32>); 3] =
+        [("calm", 5.0..RISE_S), ("overloaded", RISE_S..first_s - 3.0), ("balanced", END_S - 10.0..END_S)];
+    println!("\n{:<12}{:>8}{:>8}{:>8}{:>14}", "", "node-1", "node-2", "node-3", "p99 latency");
+    for (name, period) in &phases {
+        let load = timeline.loads.iter().rfind(|(at_s, _)| period.contains(at_s)).map(|(_, load)| load);
+        let cells: String = load.into_iter().flatten().map(|percent| format!("{percent:>7}%")).collect();
+        println!("{name:<12}{cells}{:>11.1} ms", timeline.p99_ms(period));
+    }
+    println!();
+    let [_, before, after] = phases.map(|(_, period)| timeline.p99_ms(&period));
+    Ok(format!(
+        "- Three services overloaded their node. {:.0} s later Dray began to migrate them by itself, and p99 latency went
+  from {before:.0} ms to {after:.0} ms. None of {} requests failed, and no connection was made again.",
+        first_s - RISE_S,
+        timeline.latencies.len()
+    ))
+}
