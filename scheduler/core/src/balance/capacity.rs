@@ -3,11 +3,11 @@
 use super::planner::{EFFORT, Planner};
 use super::rules::evict;
 use crate::command::Preemption;
-use crate::place::{Constraints, When};
+use crate::place::{Constraints, When, has_stopped};
 use crate::plan::{by_priority, due};
 use crate::refusal::Obstacle;
 use crate::state::{Claim, State};
-use dray_model::{Desired, Node, Task, TaskPhase};
+use dray_model::{Desired, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -196,8 +196,7 @@ fn vacate<'a>(
         };
         let Some((missing, frees)) = shortfall(&obstacle) else { return false };
         let is_there = |task: &&Task| {
-            let has_ended = matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited);
-            task.desired == Desired::Run && !has_ended && !planner.touched.contains(&task.id)
+            task.desired == Desired::Run && !has_stopped(task) && !planner.touched.contains(&task.id)
         };
         let tasks = state.tasks_on(&node.name).filter(is_there).map(|task| (task, frees(state.claim(task))));
         let mut tasks: Vec<_> = tasks.filter(|(_, freed)| *freed > 0).collect();

@@ -4,10 +4,10 @@
 use super::planner::Planner;
 use super::relief::{contended, relieve_onto};
 use crate::load::{KNEE, NodeLoad};
-use crate::place::When;
+use crate::place::{When, has_stopped};
 use dray_model::resources::Amounts;
 use dray_model::usage::millis;
-use dray_model::{Node, Task, TaskPhase};
+use dray_model::{Node, Task};
 use std::cmp::Reverse;
 
 /// The rent, as a share of the node's cores.
@@ -91,9 +91,7 @@ fn all_movable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Tas
     let (state, loads) = (planner.state, planner.room.loads());
     let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
         || state.migrations().values().any(|m| m.is_undecided() && m.target == node.name);
-    let is_live = |task: &&Task| {
-        !matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited) && !state.is_seated(task)
-    };
+    let is_live = |task: &&Task| !has_stopped(task) && !state.is_seated(task);
     let mut tasks: Vec<&Task> = state.tasks_on(&node.name).filter(is_live).collect();
     tasks.sort_by_cached_key(|task| Reverse(millis(planner.room.demand(task).mean_cores())));
     let is_known =

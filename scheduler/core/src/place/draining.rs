@@ -44,11 +44,15 @@ pub fn plan_drain(mut room: Room<'_>, node: &NodeName) -> DrainPlan {
 /// The tasks that a drain has to take away: all but those that have ended, and those that belong to the node. The largest is
 /// first, while there is still capacity for it.
 pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
-    let has_ended = |task: &Task| matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
     let mut tasks: Vec<_> =
-        state.tasks_on(node).filter(|task| !has_ended(task) && !state.is_seated(task)).collect();
+        state.tasks_on(node).filter(|task| !has_stopped(task) && !state.is_seated(task)).collect();
     tasks.sort_by_cached_key(|task| Reverse(state.needs(&task.id).memory_bytes));
     tasks
+}
+
+/// Whether a task's node has reported that it no longer runs.
+pub(crate) fn has_stopped(task: &Task) -> bool {
+    matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped)
 }
 
 /// The slots with volumes on a draining node that no running task carries away, each with what keeps them there, if anything.
