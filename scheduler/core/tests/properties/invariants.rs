@@ -294,7 +294,12 @@ fn files_stay_the_same(before: &State, after: &State) -> Result<(), TestCaseErro
         let same = |old: &&Task| (old.revision, old.created_ms) == (task.revision, task.created_ms);
         let Some(old) = before.task(id).filter(same) else { continue };
         let (then, now) = (image(before, old).unwrap_or_default(), image(after, task).unwrap_or_default());
-        prop_assert!(then.contains('@') && then == now, "{} had {}, and has {}", id, then, now);
+        // A workload that was applied to a cluster without nodes waits for an image of its name, and has no files yet.
+        if !then.contains('@') {
+            prop_assert!(before.image(&then).is_none(), "{} isn't pinned to {}", id, then);
+            continue;
+        }
+        prop_assert!(then == now, "{} had {}, and has {}", id, then, now);
         // A node that was deleted may have been the only one that had it.
         let kept = after.image(&now).is_some() || before.image(&then).is_none();
         prop_assert!(kept || after.nodes().len() < before.nodes().len(), "the image of {} is gone", id);
