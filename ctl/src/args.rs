@@ -81,7 +81,7 @@ pub(crate) enum Command {
     Cp(cp::Args),
     /// Show what nodes and tasks use, or list the processes of a task
     Top(top::Args),
-    /// Show what tasks use: processor, memory, network, disk
+    /// Show what tasks use: CPU, memory, network, disk
     Stats(stats::Args),
     /// Freeze all processes of tasks
     Pause(pause::Args),

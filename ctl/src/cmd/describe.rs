@@ -60,16 +60,14 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
     /// Only the busiest tasks are shown.
     const ROWS_MAX: usize = 20;
     let (kind, name) = (object.kind(), object.name());
-    let workload = match object {
-        Object::Task(task) => &task.workload,
-        Object::Workload(_) => &name,
-        Object::Node(_) => "",
+    let (workload, node) = match object {
+        Object::Task(task) => (task.workload.as_str(), task.node.as_str()),
+        Object::Workload(_) => (name.as_str(), ""),
+        Object::Node(_) => ("", name.as_str()),
         _ => return None,
     };
-    let mut tasks = measured(client, workload).await.ok()?;
-    tasks.retain(|task| {
-        kind == Kind::Workload || name == *(if kind == Kind::Node { &task.node } else { &task.task })
-    });
+    let mut tasks = measured(client, workload, node).await.ok()?;
+    tasks.retain(|task| kind != Kind::Task || task.task == name);
     tasks.truncate(ROWS_MAX);
     (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks)))
 }

@@ -34,9 +34,9 @@ Examples:
   clusterctl stats web redis-0 --no-stream   once
   clusterctl stats -o json                   one line every second
 
-CPU: 100% is one processor. MEMORY leaves out cached files that the kernel can drop at once. NET and
+CPU: 100% is one CPU. MEMORY leaves out cached files that the kernel can drop at once. NET and
 DISK count since the container was started or moved. PRESSURE is the share of the time in which a
-process waited for a processor, for memory, and for a disk. A dash means that the node can't tell.
+process waited for a CPU, for memory, and for a disk. A dash means that the node can't tell.
 `clusterctl top nodes` shows whole nodes.";
 
 /// The arguments of `stats`.

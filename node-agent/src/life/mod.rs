@@ -27,7 +27,7 @@ pub(crate) use remove::remove;
 pub(crate) use restart::{restart_sidecar, stop_sidecar};
 pub(crate) use start::{prepare, start};
 pub(crate) use stop::stop;
-pub(crate) use watch::{model_exit, watch, watch_when};
+pub(crate) use watch::{lost, model_exit, watch, watch_when};
 
 use crate::contact::Contact;
 use crate::handle::NodeHandle;

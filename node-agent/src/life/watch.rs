@@ -146,7 +146,7 @@ impl Shim {
 }
 
 /// The exit of a container whose shim is gone: the container was killed with it.
-pub(super) fn lost() -> Exit {
+pub(crate) fn lost() -> Exit {
     Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() }
 }
 

@@ -8,7 +8,7 @@ use super::Parts;
 use crate::clock::unix_ms;
 use crate::handle::Message;
 use crate::instance::{active, cause, find, instance_of, runtime_id};
-use crate::life::{kill_companions, model_exit, recall_pause, see_containers, watch, watch_companions};
+use crate::life::{kill_companions, lost, model_exit, recall_pause, see_containers, watch, watch_companions};
 use crate::machine::Machine;
 use crate::probe::standing;
 use crate::receive::fetch;
@@ -20,7 +20,6 @@ use container_runtime::{Adopted, Container, Hook, Phase, State};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Figures, Side};
-use dray_model::task::Exit;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -186,8 +185,7 @@ fn target(stage: Stage, id: &InstanceId, assignment: &Assignment, failure: Optio
 /// The state of an instance whose shim or container is gone.
 fn dead(state: Option<&State>) -> Instance {
     let Some(state) = state else { return failed(AGENT_RESTARTED.into()) };
-    let lost = Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() };
-    let exit = state.exit.as_ref().map_or(lost, model_exit);
+    let exit = state.exit.as_ref().map_or_else(lost, model_exit);
     let mut instance = Instance::new(Stage::Exited, exit.at_ms);
     instance.last_exit = Some(exit);
     instance.message = state.exit.as_ref().and_then(|exit| exit.error.clone()).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Lets a restored container run, once this node owns the task.
 
 use super::Target;
-use crate::clock::{unix_ms, unix_us};
+use crate::clock::unix_us;
 use crate::failpoint;
 use crate::instance::{active, find, forget_dump, live, restore_io_limits, trees};
 use crate::life::{self, Packets, model_exit};
@@ -65,8 +65,7 @@ pub(super) async fn ended(machine: &Machine, id: &InstanceId) -> Option<(Exit, O
         Ok(Ok(Adopted::Live(_, state) | Adopted::Dead(Some(state)))) => state.exit,
         Ok(Ok(Adopted::Dead(None)) | Err(_)) => None,
     };
-    let killed = Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() };
-    Some(state.map_or((killed, None), |exit| (model_exit(&exit), exit.error)))
+    Some(state.map_or((life::lost(), None), |exit| (model_exit(&exit), exit.error)))
 }
 
 /// The assigned task, and until when it may run. If the task needs a lease, this waits for one.

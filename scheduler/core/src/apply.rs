@@ -146,7 +146,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         }
         Op::SettleUpdate { workload, revision } => updates::settle(state, workload, *revision),
         Op::FailUpdate { workload, revision, failure } => updates::fail(state, workload, *revision, failure),
-        Op::NoteAccess { object, reason, message } => {
+        Op::RecordEvent { object, reason, message } => {
             state.event(Severity::Info, object.clone(), reason, message.clone());
             Ok(Reply::Done)
         }
@@ -182,7 +182,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
             };
             migrations::create(state, tasks, aim, overrides, reason)
         }
-        Op::Rebalance { moves_max, chosen } => migrations::rebalance(state, chosen, *moves_max == 0),
+        Op::Rebalance { trigger, chosen } => migrations::rebalance(state, chosen, *trigger),
         Op::ConfigureBalancer { mode, eagerness, quiet_hours } => {
             balancing::configure(state, *mode, *eagerness, quiet_hours.as_deref())
         }

@@ -21,6 +21,7 @@ mod relief;
 mod rounds;
 mod rules;
 
+pub use crate::command::Trigger;
 pub use explain::{Explanation, explain_node, explain_task, recommended_requests};
 pub use planner::expected_freeze_ms;
 pub use rounds::Balancer;
@@ -36,15 +37,6 @@ use std::collections::BTreeMap;
 
 /// The most migrations of one plan, and the most that the balancer keeps under way.
 pub const MIGRATIONS_MAX: u32 = 100;
-
-/// Who wants a plan.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trigger {
-    /// The leader, by itself. Quiet hours apply, and nodes without recent usage are left alone.
-    Automatic,
-    /// A user, who allows so many migrations.
-    User(u32),
-}
 
 /// What the balancer would do now.
 #[derive(Debug, Clone, Default, PartialEq)]

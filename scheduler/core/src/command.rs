@@ -15,6 +15,15 @@ use dray_model::{VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Who wants a balancing plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Trigger {
+    /// The leader, by itself. Quiet hours apply, and nodes without recent usage are left alone.
+    Automatic,
+    /// A user, who allows so many migrations.
+    User(u32),
+}
+
 /// One request, as it is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
@@ -132,7 +141,7 @@ pub enum Op {
         node: NodeName,
     },
     /// Records an event and changes nothing else: a user is about to enter an object or read its data, or the balancer suggests something.
-    NoteAccess {
+    RecordEvent {
         /// The event's object.
         object: String,
         /// The event's reason.
@@ -215,8 +224,8 @@ pub enum Op {
     },
     /// Starts the migrations of a balancing plan. One that is no longer possible is left out.
     Rebalance {
-        /// How many a user has allowed. Zero: the balancer has started them by itself.
-        moves_max: u32,
+        /// Who has asked for the plan.
+        trigger: Trigger,
         /// The plan, as who proposes this has made it.
         chosen: Vec<PlannedMigration>,
     },

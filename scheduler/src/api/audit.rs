@@ -47,7 +47,7 @@ impl Api {
         mut message: String,
     ) -> Result<(), Status> {
         shorten(&mut message, ACCESS_MESSAGE_BYTES_MAX);
-        let op = Op::NoteAccess { object, reason: reason.to_owned(), message };
+        let op = Op::RecordEvent { object, reason: reason.to_owned(), message };
         self.cluster.propose(op, Some(self.cluster.new_request_id()), self.user.clone()).await?;
         Ok(())
     }

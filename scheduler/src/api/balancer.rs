@@ -4,8 +4,8 @@ use super::error::{of_refusal, parsed};
 use super::migrations::{ids_of, render_blocked};
 use super::{Api, WriteOptions};
 use crate::usage::{self, Detail, with_metrics};
-use dray_model::WorkloadName;
-use dray_model::usage::millis;
+use dray_model::usage::{History, millis};
+use dray_model::{NodeName, TaskId, WorkloadName};
 use dray_proto::convert::Invalid;
 use dray_proto::v1 as wire;
 use scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, Trigger};
@@ -54,15 +54,16 @@ impl Balancer for Api {
         if !(1..=MIGRATIONS_MAX).contains(&moves_max) {
             return Err(Invalid::field("movesMax", format!("use 1 to {MIGRATIONS_MAX}")).into());
         }
+        let trigger = Trigger::User(moves_max);
         self.cluster.settle().await?;
         let planned = with_metrics(&self.cluster, Detail::Histories, |state, metrics, now_ms| {
             let loads = metrics.loads(state, now_ms);
-            let plan = balance::balance(state, &loads, now_ms, Trigger::User(moves_max));
+            let plan = balance::balance(state, &loads, now_ms, trigger);
             (render_plan(state, &loads, &plan), plan.migrations)
         });
         let (response, chosen) = planned.await;
         let options = WriteOptions { request_id, validate_only };
-        let started = self.write(Op::Rebalance { moves_max, chosen }, options, |state, reply| {
+        let started = self.write(Op::Rebalance { trigger, chosen }, options, |state, reply| {
             self.rendered(state, &ids_of(reply))
         });
         Ok(Response::new(wire::RebalanceResponse { migrations: started.await?, ..response }))
@@ -72,11 +73,18 @@ impl Balancer for Api {
         &self,
         request: Request<wire::ListTaskUsageRequest>,
     ) -> Result<Response<wire::ListTaskUsageResponse>, Status> {
-        let workload = Some(request.into_inner().workload).filter(|name| !name.is_empty());
-        let workload: Option<WorkloadName> = workload.map(|name| parsed(&name, "workload")).transpose()?;
+        let wire::ListTaskUsageRequest { workload, node } = request.into_inner();
+        let workload: Option<WorkloadName> =
+            (!workload.is_empty()).then(|| parsed(&workload, "workload")).transpose()?;
+        let node: Option<NodeName> = (!node.is_empty()).then(|| parsed(&node, "node")).transpose()?;
         self.cluster.settle().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {
-            measured_tasks(state, metrics, workload.as_ref(), now_ms)
+            let nodes = state.nodes().keys().filter(|name| node.as_ref().is_none_or(|node| node == *name));
+            let all =
+                nodes.flat_map(|node| metrics.tasks_on(state, node, now_ms).map(move |task| (node, task)));
+            all.filter(|(_, (task, _))| workload.as_ref().is_none_or(|name| task.workload == *name))
+                .map(|(node, (task, history))| render_task(state, node, task, history))
+                .collect()
         };
         Ok(Response::new(wire::ListTaskUsageResponse {
             tasks: with_metrics(&self.cluster, Detail::Histories, list).await,
@@ -119,7 +127,7 @@ fn render_plan(state: &State, loads: &Loads, plan: &BalancePlan) -> wire::Rebala
         cpu_permille: millis(load.cpu_share()),
         memory_permille: millis(load.memory_share()),
     };
-    let load = |name: &dray_model::NodeName| {
+    let load = |name: &NodeName| {
         let before = loads.nodes.get(name);
         wire::NodeLoad {
             node: name.to_string(),
@@ -139,24 +147,12 @@ fn render_plan(state: &State, loads: &Loads, plan: &BalancePlan) -> wire::Rebala
     }
 }
 
-fn measured_tasks(
-    state: &State,
-    metrics: &Metrics,
-    workload: Option<&WorkloadName>,
-    now_ms: u64,
-) -> Vec<wire::MeasuredTask> {
-    let mut all = Vec::new();
-    for node in state.nodes().keys() {
-        let tasks = metrics.of_node(state, node, now_ms).unwrap_or_default().tasks.into_iter();
-        all.extend(tasks.filter(|(task, _)| workload.is_none_or(|name| task.workload == *name)).map(
-            |(task, history)| wire::MeasuredTask {
-                task: task.to_string(),
-                node: node.to_string(),
-                usage: Some(history.last.into()),
-                reserved: Some(state.needs(&task).into()),
-                recommended: balance::recommended_requests(&history).map(Into::into),
-            },
-        ));
+fn render_task(state: &State, node: &NodeName, task: &TaskId, history: &History) -> wire::MeasuredTask {
+    wire::MeasuredTask {
+        task: task.to_string(),
+        node: node.to_string(),
+        usage: Some(history.last.into()),
+        reserved: Some(state.needs(task).into()),
+        recommended: balance::recommended_requests(history).map(Into::into),
     }
-    all
 }

@@ -11,6 +11,7 @@ use dray_model::checkpoint::Origin;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
 use dray_model::spec::{Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec};
+use scheduler_core::balance::Trigger;
 use scheduler_core::{Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -193,7 +194,7 @@ impl User {
             13 => {
                 let (task, reason) = (some_task(fabric.dice.range(0..4)), "rebalance".into());
                 let chosen = vec![scheduler_core::command::PlannedMigration { task, target: node, reason }];
-                Op::Rebalance { moves_max: 1, chosen }
+                Op::Rebalance { trigger: Trigger::User(1), chosen }
             }
             14..18 => self.checkpoint(fabric),
             18 if fabric.dice.chance(500) => {

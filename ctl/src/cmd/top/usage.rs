@@ -50,7 +50,7 @@ pub(super) async fn tasks(
     if let Some(name) = workload {
         object::get(client, Kind::Workload, name).await?;
     }
-    let all = measured(client, workload.unwrap_or_default()).await?;
+    let all = measured(client, workload.unwrap_or_default(), "").await?;
     match output {
         Listing::Table if all.is_empty() => {
             out.note("no task has been measured yet; that takes a few seconds after its start")
@@ -61,9 +61,13 @@ pub(super) async fn tasks(
     Ok(())
 }
 
-/// Fetches the usage of a workload's tasks, or of all for an empty name; the busiest first.
-pub(crate) async fn measured(client: &Client, workload: &str) -> anyhow::Result<Vec<MeasuredTask>> {
-    let request = ListTaskUsageRequest { workload: workload.into() };
+/// Fetches the usage of a workload's tasks on a node, the busiest first. An empty name stands for all.
+pub(crate) async fn measured(
+    client: &Client,
+    workload: &str,
+    node: &str,
+) -> anyhow::Result<Vec<MeasuredTask>> {
+    let request = ListTaskUsageRequest { workload: workload.into(), node: node.into() };
     let list = async |channel| {
         BalancerClient::new(channel)
             .max_decoding_message_size(ANSWER_BYTES)

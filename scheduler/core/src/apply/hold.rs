@@ -18,7 +18,7 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
         op,
         Op::HoldCluster { .. }
             | Op::ResumeCluster
-            | Op::NoteAccess { .. }
+            | Op::RecordEvent { .. }
             | Op::TakeSnapshot
             | Op::Compare { .. }
     );

@@ -1,7 +1,8 @@
 //! Asking for migrations, giving them their turn, and calling them off.
 
 use super::abort::abort_undecided;
-use crate::command::PlannedMigration;
+use super::overtaken;
+use crate::command::{PlannedMigration, Trigger};
 use crate::moves::{self, Site, has_turn, may_be_forced};
 use crate::outcome::Reply;
 use crate::place::{Aim, Move, Room, Wish, check_move, check_moves};
@@ -46,10 +47,11 @@ pub(super) fn create(
 pub(super) fn rebalance(
     state: &mut State,
     plan: &[PlannedMigration],
-    is_automatic: bool,
+    trigger: Trigger,
 ) -> Result<Reply, Refusal> {
+    let is_automatic = trigger == Trigger::Automatic;
     if is_automatic && !state.balancer().mode.migrates() {
-        return Err(Refusal::Overtaken { what: "the balancer is on".into() });
+        return Err(overtaken("the balancer is on".into()));
     }
     let overrides = MigrationOverrides::default();
     let mut ids = Vec::new();
@@ -61,7 +63,7 @@ pub(super) fn rebalance(
         }
     }
     if is_automatic && ids.is_empty() {
-        return Err(Refusal::Overtaken { what: "the planned migrations are possible".into() });
+        return Err(overtaken("the planned migrations are possible".into()));
     }
     Ok(Reply::Migrations { ids })
 }

@@ -44,7 +44,7 @@ impl Balancer {
         if mode == BalancerMode::Suggest {
             ops.extend(self.suggest(plan.migrations, now_ms));
         } else if mode.migrates() && !plan.migrations.is_empty() {
-            ops.push(Op::Rebalance { moves_max: 0, chosen: plan.migrations });
+            ops.push(Op::Rebalance { trigger: Trigger::Automatic, chosen: plan.migrations });
         }
         ops
     }
@@ -53,7 +53,7 @@ impl Balancer {
         self.suggested.retain(|_, at_ms| now_ms < *at_ms + SUGGESTION_PAUSE_MS);
         migrations.retain(|planned| !self.suggested.contains_key(&planned.task));
         self.suggested.extend(migrations.iter().map(|planned| (planned.task.clone(), now_ms)));
-        migrations.into_iter().map(|PlannedMigration { task, target, reason }| Op::NoteAccess {
+        migrations.into_iter().map(|PlannedMigration { task, target, reason }| Op::RecordEvent {
             object: format!("task/{task}"),
             reason: "MigrationSuggested".into(),
             message: format!("to {target}; {reason}"),

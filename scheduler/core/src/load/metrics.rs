@@ -81,11 +81,19 @@ impl Metrics {
     /// The histories of a node's running tasks, and of its other processes. `None` if its last report is stale.
     pub fn of_node(&self, state: &State, node: &NodeName, now_ms: u64) -> Option<UsageHistories> {
         let other = Some(self.recent(node, now_ms)?.other.clone());
-        let history = |task: &Task| Some((task.id.clone(), self.tasks.get(&task.id)?.1.clone()));
-        Some(UsageHistories {
-            tasks: state.tasks_on(node).filter(|task| runs(task)).filter_map(history).collect(),
-            other,
-        })
+        let tasks = self.tasks_on(state, node, now_ms).map(|(task, history)| (task.clone(), history.clone()));
+        Some(UsageHistories { tasks: tasks.collect(), other })
+    }
+
+    /// The histories of a node's running tasks. There are none if its last report is stale.
+    pub fn tasks_on<'a>(
+        &'a self,
+        state: &'a State,
+        node: &'a NodeName,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (&'a TaskId, &'a History)> {
+        let tasks = self.recent(node, now_ms).into_iter().flat_map(|_| state.tasks_on(node));
+        tasks.filter(|task| runs(task)).filter_map(|task| Some((&task.id, &self.tasks.get(&task.id)?.1)))
     }
 
     /// What everything on a node uses. `None` if its last report is stale.

@@ -542,11 +542,9 @@ impl World {
 
     /// What the API proposes.
     fn rebalance(&self, moves_max: u32) -> Op {
-        Op::Rebalance {
-            moves_max,
-            chosen: balance(&self.state, &Default::default(), self.now_ms, Trigger::User(moves_max))
-                .migrations,
-        }
+        let trigger = Trigger::User(moves_max);
+        let chosen = balance(&self.state, &Default::default(), self.now_ms, trigger).migrations;
+        Op::Rebalance { trigger, chosen }
     }
 
     /// A migration goes as it should, from its turn to its end.

@@ -240,7 +240,7 @@ impl Bench {
             "failover" => Op::ForceFailover { task: words.at(1).parse().unwrap() },
             "relocate" => Op::MoveVolume { id: words.at(1).parse().unwrap(), node: name(words.at(2)) },
             "bring" => self.bring(words),
-            "enter" => Op::NoteAccess {
+            "enter" => Op::RecordEvent {
                 object: format!("task/{}", words.at(1)),
                 reason: "Exec".into(),
                 message: "sh".into(),

@@ -52,6 +52,7 @@ macro_rules! scripts {
 scripts!(
     operating,
     contention,
+    staying,
     failing_target,
     memory,
     preemption,

@@ -91,7 +91,7 @@ pub(crate) fn op(op: &Op) -> String {
             format!("preempt {} on {} for {}", victims.join(","), preemption.node, preemption.pending)
         }
         Op::Autoscale { name, reason, .. } => format!("autoscale {name} {reason}"),
-        Op::NoteAccess { object, reason, message } => format!("{reason} {object} {message}"),
+        Op::RecordEvent { object, reason, message } => format!("{reason} {object} {message}"),
         _ => panic!("not a planner's command: {op:?}"),
     }
 }

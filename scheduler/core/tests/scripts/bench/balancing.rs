@@ -25,7 +25,7 @@ impl Bench {
     /// round [elected=now]                       the leader balances
     /// rebalance [MOVES], why TASK|NODE, taint NODE [add= remove=], balancer [mode= eagerness= quiet=]
     /// finish                                    all migrations under way succeed
-    /// apply NAME [cpu= priority= gpu= with= away= require= prefer= spread= strict= tolerate= automatic=no autoscale=MIN-MAX]
+    /// apply NAME [cpu= priority= gpu= with= away= require= prefer= spread= strict= tolerate= automatic=no autoscale=MIN-MAX target=]
     /// ```
     pub(super) fn balancing(&mut self, words: &Words<'_>) -> Vec<String> {
         let loads = self.measured.metrics.loads(&self.state, self.now_ms);
@@ -57,11 +57,11 @@ impl Bench {
                 return ops.into_iter().map(|op| (show::op(&op), self.apply(None, op).unwrap()).0).collect();
             }
             "rebalance" => {
-                let moves_max = words.plain.get(1).map_or(10, |number| number.parse().unwrap());
-                let plan = balance(&self.state, &loads, self.now_ms, Trigger::User(moves_max));
+                let trigger = Trigger::User(words.plain.get(1).map_or(10, |number| number.parse().unwrap()));
+                let plan = balance(&self.state, &loads, self.now_ms, trigger);
                 let moving = plan.migrations.iter().map(|one| format!("moving {}: {}", one.task, one.reason));
                 let said: Vec<_> = moving.chain(plan.blocked.iter().map(show::stays)).collect();
-                return [self.printed(Op::Rebalance { moves_max, chosen: plan.migrations }), said].concat();
+                return [self.printed(Op::Rebalance { trigger, chosen: plan.migrations }), said].concat();
             }
             _why => {
                 let all = match self.state.node(&name(words.at(1))) {
@@ -151,9 +151,10 @@ pub(super) fn with_rules(mut spec: WorkloadSpec, words: &Words<'_>) -> WorkloadS
     template.counted_resources = gpus(words);
     spec.priority = words.key("priority").map_or(0, |number| number.parse().unwrap());
     spec.migration.automatic = words.key("automatic").is_none();
+    let target = words.key("target").unwrap_or("500m");
     spec.autoscaling = words.key("autoscale").and_then(|range| range.split_once('-')).map(|(min, max)| {
         serde_json::from_str(&format!(
-            r#"{{"minReplicas": {min}, "maxReplicas": {max}, "targetCpu": "500m"}}"#
+            r#"{{"minReplicas": {min}, "maxReplicas": {max}, "targetCpu": "{target}"}}"#
         ))
         .unwrap()
     });
