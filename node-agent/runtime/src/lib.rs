@@ -39,8 +39,8 @@ use std::process::ExitCode;
 pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, Role, SeedFile};
 pub use census::ProcessFacts;
 pub use cgroup::{
-    Cgroup, CgroupError, CgroupRoot, Controller, CpuQuota, Hierarchy, Io, IoRates, LayoutError, Limits,
-    Pressure, Usage, Version,
+    Cgroup, CgroupError, CgroupRoot, Controller, CpuClass, CpuQuota, Hierarchy, Io, IoRates, LayoutError,
+    Limits, Pressure, Usage, Version,
 };
 pub use client::{
     AdoptError, Adopted, Attachment, Container, CreateError, DeleteError, Events, Process, RequestError,

@@ -7,13 +7,20 @@
 use super::{Member, runtime_id};
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
+use container_runtime::CpuClass;
 use dray_model::ids::InstanceId;
+use dray_model::migration::Side;
 use dray_model::spec::Resources;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// How long the priority outlasts its holder. The target's restore ends before the commit, and the freeze after it.
 const LINGER: Duration = Duration::from_millis(200);
+
+/// The weight of a container without a CPU request, as if it had requested 10m: it gets what the others leave.
+const UNRESERVED_SHARES: u64 = 10;
+/// The least weight of a container that has priority. Each idle container still weighs 3.
+const FREEZING_SHARES: u64 = 1024;
 
 /// The instances that have priority now. One may be listed twice.
 static FREEZING: Mutex<Vec<InstanceId>> = Mutex::new(Vec::new());
@@ -48,20 +55,26 @@ pub(crate) fn reset_priorities(machine: &Machine, node: &NodeHandle) {
 }
 
 /// A container's weight against the others. One CPU is 1024 shares, and the kernel takes no fewer than two.
-pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> Option<u64> {
-    let millis = [requests.cpu, limits.cpu].into_iter().flatten().find(|millis| millis.0 > 0)?;
-    Some((millis.0 * 1024 / 1000).max(2))
+pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
+    let millis = [requests.cpu, limits.cpu].into_iter().flatten().find(|millis| millis.0 > 0);
+    millis.map_or(UNRESERVED_SHARES, |millis| (millis.0 * 1024 / 1000).max(2))
 }
 
 fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<InstanceId>)) {
     let mut freezing = FREEZING.lock().unwrap_or_else(PoisonError::into_inner);
     change(&mut freezing);
-    for task in node.assignment().tasks.values() {
+    let assignment = node.assignment();
+    let arriving = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
+    for task in assignment.tasks.values().chain(arriving.map(|migration| &migration.task)) {
         let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        let is_idle = !freezing.is_empty() && !freezing.contains(&id);
         for (member, own) in Member::all_of(&id, task) {
             let shares = cpu_shares(own.template.container().resources);
-            if let Err(error) = machine.cgroups.instance(&runtime_id(&member)).set_cpu_idle(is_idle, shares) {
+            let class = match (freezing.is_empty(), freezing.contains(&id)) {
+                (true, _) => CpuClass::Weighted(shares),
+                (false, true) => CpuClass::Weighted(shares.max(FREEZING_SHARES)),
+                (false, false) => CpuClass::Idle,
+            };
+            if let Err(error) = machine.cgroups.instance(&runtime_id(&member)).set_cpu_class(class) {
                 tracing::warn!(instance = %member, "failed to set the scheduling class: {:#}", anyhow::anyhow!(error));
             }
         }

@@ -174,7 +174,7 @@ pub(super) fn limits(Resources { requests, limits }: Resources, node_cpu_millis:
     let some = |amount: u64| Some(amount).filter(|amount| *amount > 0);
     let (asked, most) = (Amounts::from(requests), Amounts::from(limits));
     Limits {
-        cpu_shares: cpu_shares(Resources { requests, limits }),
+        cpu_shares: Some(cpu_shares(Resources { requests, limits })),
         cpu_quota_us: cpu_quota(some(most.cpu_millis.min(node_cpu_millis.unwrap_or(u64::MAX)))).quota_us,
         cpu_period_us: some(most.cpu_millis).map(|_| CPU_PERIOD_US),
         memory_bytes: some(most.memory_bytes),
@@ -265,7 +265,10 @@ mod tests {
         let made = limits(resources, None);
         assert_eq!((made.cpu_shares, made.cpu_quota_us), (Some(256), Some(150_000)));
         assert_eq!((made.memory_bytes, made.pids), (Some(64 << 20), Some(9)));
-        assert_eq!(limits(Resources::default(), Some(500)), Limits::default());
+        assert_eq!(
+            limits(Resources::default(), Some(500)),
+            Limits { cpu_shares: Some(10), ..Limits::default() }
+        );
     }
 
     #[test]

@@ -29,6 +29,15 @@ const PERIOD_MIN_US: u64 = 20_000;
 /// The kernel takes no longer period, microseconds.
 const PERIOD_MAX_US: u64 = 1_000_000;
 
+/// How a container competes with its siblings for the CPUs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CpuClass {
+    /// It yields at once, and its CPUs count as free for whoever wakes up. The kernel forgets its weight.
+    Idle,
+    /// It gets CPU time in proportion to so many shares.
+    Weighted(u64),
+}
+
 /// The limits a container runs under. `None` is no limit, or the kernel's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limits {
@@ -153,17 +162,18 @@ impl Cgroup {
         memory.memory().set_limit(signed(memory_bytes)).map_err(memory.failed())
     }
 
-    /// Puts the container into the idle scheduling class, or gives it its weight back; the kernel forgets that meanwhile. An idle
-    /// container yields at once to its siblings, and its CPUs count as free for whoever wakes up. Does nothing before Linux 5.15.
+    /// Sets how the container competes with its siblings for the CPUs. Does nothing before Linux 5.15, or without the cgroup.
     ///
     /// # Errors
     /// When a control file can't be used.
-    pub fn set_cpu_idle(&self, is_idle: bool, shares: Option<u64>) -> Result<(), CgroupError> {
-        let (file, wanted) =
-            (self.needed(Controller::Cpu)?.dir.join("cpu.idle"), if is_idle { "1" } else { "0" });
-        let present = read_existing(&file)?;
-        let changes = !present.is_empty() && present.trim() != wanted && write_existing(&file, wanted)?;
-        shares.filter(|_| changes && !is_idle).map_or(Ok(()), |shares| self.set_cpu_shares(shares))
+    pub fn set_cpu_class(&self, class: CpuClass) -> Result<(), CgroupError> {
+        let file = self.needed(Controller::Cpu)?.dir.join("cpu.idle");
+        let (present, wanted) = (read_existing(&file)?, if class == CpuClass::Idle { "1" } else { "0" });
+        let exists = !present.is_empty() && (present.trim() == wanted || write_existing(&file, wanted)?);
+        match class {
+            CpuClass::Weighted(shares) if exists => self.set_cpu_shares(shares),
+            CpuClass::Weighted(_) | CpuClass::Idle => Ok(()),
+        }
     }
 
     /// The CPU quota in force.

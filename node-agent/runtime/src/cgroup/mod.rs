@@ -31,7 +31,7 @@ pub use control::CgroupError;
 pub(crate) use control::Entry;
 pub use io_limits::IoRates;
 pub use layout::{CgroupRoot, LayoutError};
-pub use limits::{CpuQuota, Limits};
+pub use limits::{CpuClass, CpuQuota, Limits};
 pub use usage::{Io, Pressure, Usage};
 
 /// What a hierarchy is used for.

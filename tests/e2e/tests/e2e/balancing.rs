@@ -162,12 +162,15 @@ fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
         cluster.ctl(&["uncordon", "node-2"])?;
         let class = |task| cluster.cgroup_files(task, "cpu", &["cpu.idle", "cpu.shares", "cpu.weight"]);
         let normal = class("neighbor-0")?;
+        let weight = |class: &[String]| class[1].trim().parse::<u64>();
+        start(cluster, "unreserved", burner(&json!({})))?;
+        ensure!(weight(&class("unreserved-0")?)? < weight(&normal)?, "no request outweighs a request");
         for kills_agent in [true, false] {
             let pause = cluster.failpoint("node-1", Point::SourceFrozen, Action::Pause)?;
             let name = cluster.migrate("frozen-0", "node-2")?;
             pause.reached()?;
             let during = (class("neighbor-0")?, class("frozen-0")?);
-            ensure!(during.0[0].trim() == "1" && during.1 == normal, "{during:?}");
+            ensure!(during.0[0].trim() == "1" && weight(&during.1)? > weight(&normal)?, "{during:?}");
             if kills_agent {
                 cluster.kill("node-1")?;
             }
