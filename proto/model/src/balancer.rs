@@ -120,6 +120,9 @@ pub struct MigrationRecord {
 const HOUR_MS: u64 = 3_600_000;
 /// How long the balancer leaves a task alone after one failure. Each further failure makes it four times as long.
 const FIRST_RETRY_MS: u64 = 120_000;
+/// The pause between the attempts of a migration that would spare a task its preemption, and how many attempts it gets.
+const URGENT_RETRY_MS: u64 = 20_000;
+const URGENT_ATTEMPTS: u32 = 3;
 /// A node's claim of a longer freeze would pin the task for ever.
 const FREEZE_MAX_MS: u64 = 30_000;
 
@@ -140,6 +143,12 @@ impl MigrationRecord {
         let Some(repeats) = self.failures.checked_sub(1) else { return 0 };
         let pause_ms = (FIRST_RETRY_MS << (2 * repeats.min(5))).min(24 * HOUR_MS);
         self.at_ms.saturating_add(pause_ms).saturating_sub(now_ms)
+    }
+
+    /// From when a migration may be tried whose only alternative is preemption, in Unix milliseconds. `None`: too many have failed.
+    pub fn urgent_retry_ms(&self) -> Option<u64> {
+        let at_ms = if self.failures == 0 { 0 } else { self.at_ms.saturating_add(URGENT_RETRY_MS) };
+        (self.failures < URGENT_ATTEMPTS).then_some(at_ms)
     }
 
     /// Notes that a migration was requested.

@@ -40,6 +40,9 @@ pub struct Task {
     /// What its migrations have cost, for the balancer.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub migration_record: MigrationRecord,
+    /// The node on which other tasks were preempted for this one, until it is placed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nominated_node: Option<NodeName>,
 }
 
 impl Task {

@@ -49,12 +49,16 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Repl
     if !(state.task(pending).is_some_and(|task| state.is_waiting(task)) && victims.iter().all(gives_way)) {
         return Err(overtaken(format!("{pending} needs capacity on {node}")));
     }
+    let mode = state.balancer().mode;
+    let why = match mode.migrates() {
+        true => "no migration that would free enough is possible".into(),
+        false => format!("the balancer's mode is `{mode}`, so it migrates nothing"),
+    };
     for victim in victims {
-        let message = format!(
-            "{pending} has a higher priority and needs its capacity on {node}; no migration would free enough"
-        );
+        let message = format!("{pending} has a higher priority and needs its capacity on {node}; {why}");
         state.event(Level::Warning, format!("task/{victim}"), "Preempted", message);
         tasks::stop(state, victim)?;
     }
+    state.edit_task(pending, |task| task.nominated_node = Some(node.clone()));
     Ok(Reply::Done)
 }

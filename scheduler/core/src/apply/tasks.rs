@@ -58,6 +58,7 @@ pub(super) fn put_new(
         suspended: None,
         paused: false,
         migration_record: Default::default(),
+        nominated_node: None,
     });
 }
 
@@ -100,6 +101,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
         observed: preparing,
         migration: None,
         restore: restore.clone(),
+        nominated_node: None,
         ..task
     });
     let from = restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();

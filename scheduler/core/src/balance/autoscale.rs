@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 
 /// A task's usage counts once it has run for this long. Before that its last half minute includes its start.
 const WARM_UP_MS: u64 = 60_000;
+/// After so long a task is past its start, even if overload makes its readiness flap.
+const START_MAX_MS: u64 = 300_000;
 /// One task counts for at most so many times the target, so that one runaway or one lying node can't scale a service alone.
 const SHARE_MAX: u64 = 4;
 /// How far the mean may be from the target without scaling, in percent.
@@ -72,7 +74,10 @@ impl Autoscaler {
 /// The usage of each task that is ready, measured and past its start, in thousandths of a CPU.
 fn warm_usage(state: &State, loads: &Loads, workload: &Workload, now_ms: u64) -> Vec<u64> {
     let is_warm = |task: &&Task| {
-        task.observed.is_ready() && now_ms >= task.observed.turned_ms.saturating_add(WARM_UP_MS)
+        let seen = &task.observed;
+        let started_ms = seen.last_exit.map_or(0, |exit| exit.at_ms).max(seen.since_ms);
+        let warm_ms = seen.turned_ms.saturating_add(WARM_UP_MS).min(started_ms.saturating_add(START_MAX_MS));
+        seen.is_ready() && now_ms >= warm_ms
     };
     let measured = state.wanted_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
     measured.filter(|task| task.span_ms >= WARM_UP_MS / 2).map(|task| millis(task.demand.cpu[0])).collect()

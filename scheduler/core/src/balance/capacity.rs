@@ -47,8 +47,32 @@ pub(super) fn make_capacity(planner: &mut Planner<'_>) {
         // In a large cluster each round tries other nodes, so more rounds have to fail.
         let is_certain = !planner.is_done() && nodes.len() <= NODES_TRIED;
         if waited_ms >= if is_certain { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS } {
-            by_preemption(planner, task, &constraints, &nodes);
+            by_last_resort(planner, task, &constraints, &nodes);
         }
+    }
+}
+
+/// Preempts, unless a migration that the balancer would normally put off can spare the victims. A stop is worse than any migration.
+fn by_last_resort<'a>(
+    planner: &mut Planner<'a>,
+    pending: &Task,
+    constraints: &Constraints,
+    nodes: &[&'a Node],
+) {
+    let mut preempting = planner.clone();
+    if !by_preemption(&mut preempting, pending, constraints, nodes) {
+        return;
+    }
+    let mut migrating = planner.clone();
+    (migrating.is_last_resort, migrating.effort) = (true, EFFORT / 2);
+    if planner.only_suggests() || !by_migration(&mut migrating, pending, constraints, nodes) {
+        *planner = preempting;
+        return;
+    }
+    let mut added = migrating.touched.difference(&planner.touched).filter_map(|id| planner.state.task(id));
+    if added.all(|task| task.migration_record.urgent_retry_ms() <= Some(planner.now_ms)) {
+        (migrating.is_last_resort, migrating.effort) = (false, planner.effort.min(migrating.effort));
+        *planner = migrating;
     }
 }
 
@@ -64,11 +88,15 @@ fn stuck<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
     for workload in by_priority(state) {
         let mut knows_common = false;
         for (task, needs) in due(state, workload).take(STUCK_MAX) {
-            let is_common = needs.home.is_none();
+            let is_common = needs.home.is_none() && task.nominated_node.is_none();
             if is_common && knows_common {
                 continue;
             }
             let constraints = Constraints::new(room, &workload.name, needs);
+            if let Some(node) = constraints.nominated(room, task) {
+                constraints.take(room, &node.name);
+                continue;
+            }
             let fits = state.nodes().values().any(|node| constraints.check(room, node, When::Now).is_ok());
             if !fits && constraints.hold(room).is_some() {
                 continue;
@@ -198,7 +226,12 @@ fn vacate<'a>(
         let is_there = |task: &&Task| {
             task.desired == Desired::Run && !has_stopped(task) && !planner.touched.contains(&task.id)
         };
-        let tasks = state.tasks_on(&node.name).filter(is_there).map(|task| (task, frees(state.claim(task))));
+        let is_needed =
+            |task: &&Task| constraints.depends_on_last(&planner.room, &node.name, &task.id.workload);
+        let tasks = state
+            .tasks_on(&node.name)
+            .filter(|task| is_there(task) && !is_needed(task))
+            .map(|task| (task, frees(state.claim(task))));
         let mut tasks: Vec<_> = tasks.filter(|(_, freed)| *freed > 0).collect();
         tasks.sort_by_key(|(task, freed)| (*freed < missing, freed.abs_diff(missing), priority(state, task)));
         if !tasks.into_iter().any(|(task, _)| remove(planner, task)) {

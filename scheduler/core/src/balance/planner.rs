@@ -48,6 +48,8 @@ pub(super) struct Planner<'a> {
     pub(super) now_ms: u64,
     /// Whether it is the quiet hours.
     pub(super) is_quiet: bool,
+    /// Whether tasks will be preempted unless this plan migrates some. Then what only puts a migration off doesn't count.
+    pub(super) is_last_resort: bool,
     /// How many more nodes the present part may examine.
     pub(super) effort: usize,
     pub(super) plan: BalancePlan,
@@ -80,6 +82,7 @@ impl<'a> Planner<'a> {
             spares: Spares::new(state),
             now_ms,
             is_quiet: quiet_hours.is_some_and(|hours| hours.contains(now_ms)),
+            is_last_resort: false,
             effort: EFFORT,
             plan: BalancePlan::default(),
             touched: BTreeSet::new(),
@@ -175,6 +178,8 @@ impl<'a> Planner<'a> {
         let (record, now_ms) = (task.migration_record, self.now_ms);
         if self.touched.contains(&task.id) {
             Err("it is part of this plan".into())
+        } else if self.is_last_resort && record.urgent_retry_ms().is_some() {
+            Ok(())
         } else if !self.state.workload(&task.id.workload).is_some_and(is_current) {
             Err("a rolling update of its workload is under way".into())
         } else if record.backoff_ms(now_ms) > 0 {

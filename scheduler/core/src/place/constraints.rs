@@ -124,6 +124,14 @@ impl Constraints {
         Some(&node.name)
     }
 
+    /// The node on which other tasks were preempted for this one, if it will fit there. It waits for that node: any other
+    /// may have been freed for another task.
+    pub(crate) fn nominated<'a>(&self, room: &mut Room<'a>, task: &Task) -> Option<&'a Node> {
+        let node = room.state().node(task.nominated_node.as_ref().filter(|name| !room.is_silent(name))?)?;
+        room.remove_stopping();
+        self.check(room, node, When::AfterDepartures).is_ok().then_some(node)
+    }
+
     /// Whether a node can take the task.
     ///
     /// # Errors
@@ -167,6 +175,11 @@ impl Constraints {
     /// Whether the task must stay away from a workload.
     pub(crate) fn avoids(&self, workload: &WorkloadName) -> bool {
         self.avoided.contains(workload)
+    }
+
+    /// Whether the task must run with a workload of which a node has only one task left.
+    pub(crate) fn depends_on_last(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName) -> bool {
+        self.partners.contains(workload) && room.count(node, workload, When::AfterDepartures) <= 1
     }
 
     /// Whether a node has a task that must run with this one's workload, and lacks it.

@@ -24,6 +24,7 @@ pub struct Room<'a> {
     shifted: BTreeMap<NodeName, NodeLoad>,
     /// The workloads for whose tasks the plan keeps capacity, although the log knows nothing of that yet.
     pub(super) held: BTreeSet<WorkloadName>,
+    has_removed_stopping: bool,
 }
 
 /// Whether tasks that are about to leave a node still count.
@@ -56,6 +57,7 @@ impl<'a> Room<'a> {
             leaving,
             shifted: BTreeMap::new(),
             held: BTreeSet::new(),
+            has_removed_stopping: false,
         };
         // The loads may be a few seconds old.
         let later = state
@@ -114,8 +116,11 @@ impl<'a> Room<'a> {
         self.remove(task);
     }
 
-    /// Counts the tasks that are being stopped as leaving. Call it once.
+    /// Counts the tasks that are being stopped as leaving. Safe to repeat.
     pub(crate) fn remove_stopping(&mut self) {
+        if std::mem::replace(&mut self.has_removed_stopping, true) {
+            return;
+        }
         let state = self.state;
         let tasks = state.unsettled().flat_map(|workload| state.tasks_of(&workload.name));
         let stops =

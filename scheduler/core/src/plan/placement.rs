@@ -4,7 +4,7 @@
 use super::Plan;
 use crate::checkpoints::start;
 use crate::command::Op;
-use crate::place::{Constraints, Needs, Ranking, Room};
+use crate::place::{Constraints, Needs, Ranking, Room, When};
 use crate::replication::{FailoverBlocker, VolumeGroup};
 use crate::state::State;
 use dray_model::ids::CheckpointName;
@@ -15,13 +15,10 @@ use std::cmp::Reverse;
 const RANKED_MAX: usize = 20_000;
 
 pub(super) fn plan_placements<'a>(room: &mut Room<'a>, plan: &mut Plan) {
-    let mut knows_stopping = false;
     for workload in by_priority(room.state()) {
         // No node fits, or the best one is silent. Capacity that is being freed for such a task isn't given to a later one.
         for constraints in place_vacant(workload, room, plan) {
-            if !std::mem::replace(&mut knows_stopping, true) {
-                room.remove_stopping();
-            }
+            room.remove_stopping();
             if constraints.hold(room).is_none() && constraints.needs.home.is_none() {
                 break;
             }
@@ -55,6 +52,10 @@ fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -
         if plan.is_full() || ranked > RANKED_MAX {
             break;
         }
+        if task.nominated_node.is_some() && place_nominated(task, &needs, room, plan) {
+            common = None;
+            continue;
+        }
         let is_common = needs.leftovers.is_empty() && needs.carried.is_none() && needs.home.is_none();
         let reused = common.take().filter(|_| is_common);
         let mut ranking =
@@ -70,6 +71,17 @@ fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -
         common = (is_common && !is_stale).then_some(ranking);
     }
     unplaced
+}
+
+/// Places a task where others were preempted for it, or keeps the capacity there. Returns `false` if it no longer fits there.
+fn place_nominated(task: &Task, needs: &Needs, room: &mut Room<'_>, plan: &mut Plan) -> bool {
+    let constraints = Constraints::new(room, &task.id.workload, needs.clone());
+    let Some(node) = constraints.nominated(room, task) else { return false };
+    if constraints.check(room, node, When::Now).is_ok() {
+        plan.push_for(&task.id, Op::Place { task: task.id.clone(), node: node.name.clone() }, reason(task));
+    }
+    constraints.take(room, &node.name);
+    true
 }
 
 /// How many tasks of a job may begin now; `None`: all of them.
@@ -101,13 +113,19 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
     }
     let mut room = Room::new(state);
     let ranking = Ranking::new(&room, Constraints::new(&room, &workload.name, needs));
-    if ranking.tally().fits() > 0 {
+    let constraints = &ranking.constraints;
+    let nominated = constraints.nominated(&mut room, task);
+    if nominated.map_or(ranking.tally().fits() > 0, |node| constraints.check(&room, node, When::Now).is_ok())
+    {
         return None;
     }
     room.remove_stopping();
-    Some(match ranking.constraints.hold(&mut room) {
+    let volume = constraints.needs.home.as_ref().and_then(|home| home.volume.as_ref());
+    let remedy =
+        volume.map(|volume| format!("; `clusterctl volume move {volume} --to NODE` lets it start elsewhere"));
+    Some(match nominated.map(|node| &node.name).or_else(|| constraints.hold(&mut room)) {
         Some(node) => format!("waits for tasks to leave {node}"),
-        None => format!("no node can take it: {}", ranking.tally()),
+        None => format!("no node can take it: {}{}", ranking.tally(), remedy.unwrap_or_default()),
     })
 }
 

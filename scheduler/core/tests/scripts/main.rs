@@ -56,6 +56,8 @@ scripts!(
     failing_target,
     memory,
     preemption,
+    nomination,
+    last_resort,
     followers,
     rules,
     capacity,
