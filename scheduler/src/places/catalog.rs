@@ -5,7 +5,7 @@
 
 use crate::raft::ring::Ring;
 use dray_model::catalog::{CatalogChange, Member, Node, Service};
-use dray_model::ids::WorkloadName;
+use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::{Desired, Observed, Task, TaskPhase};
 use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,11 +38,11 @@ impl Catalog {
         let before = self.edition;
         let changes = ring.after(self.index).ok();
         let mut has_new_nodes = changes.is_none();
-        let mut touched = BTreeSet::new();
+        let (mut touched, mut tasks) = (BTreeSet::new(), BTreeSet::new());
         for change in changes.into_iter().flatten() {
             match change {
                 Change::Workload(name) => drop(touched.insert(name.clone())),
-                Change::Task(task) => drop(touched.insert(task.workload.clone())),
+                Change::Task(task) => drop(tasks.insert(task)),
                 Change::Node(_) => has_new_nodes = true,
                 Change::Migration(_)
                 | Change::Image(_)
@@ -55,7 +55,13 @@ impl Catalog {
             touched.extend(self.services.keys().chain(state.workloads().keys()).cloned());
         }
         self.index = state.applied();
+        for task in tasks {
+            if !touched.contains(&task.workload) && !self.put_member(state, task) {
+                touched.insert(task.workload.clone());
+            }
+        }
         touched.into_iter().for_each(|name| self.put(service(state, &name), name));
+        debug_assert!(self.services.iter().all(|(name, (_, known))| *known == service(state, name)));
         if has_new_nodes {
             let node = |node: &dray_model::Node| {
                 let can = &node.about.capabilities;
@@ -65,6 +71,26 @@ impl Catalog {
             self.put_nodes(state.nodes().values().map(node).collect());
         }
         self.edition != before
+    }
+
+    /// Takes in one task's change without looking at its siblings. Returns `false` if that isn't enough.
+    fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
+        let is_independent = state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
+        let Some((edition, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent)
+        else {
+            return false;
+        };
+        let new = state.task(id).map(|task| member(task, is_ready(task)));
+        if service.tasks.get(&id.slot) != new.as_ref() {
+            match new {
+                Some(member) => service.tasks.insert(id.slot, member),
+                None => service.tasks.remove(&id.slot),
+            };
+            self.edition += 1;
+            self.changed.remove(&std::mem::replace(edition, self.edition));
+            self.changed.insert(self.edition, id.workload.clone());
+        }
+        true
     }
 
     fn put(&mut self, service: Option<Service>, name: WorkloadName) {
@@ -110,19 +136,25 @@ impl Catalog {
 /// A workload as others see it.
 fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let workload = state.workload(name)?;
-    let is_ready = |task: &Task| task.observed.is_ready() && task.desired == Desired::Run;
     let falls_back = workload.spec.unready_fallback && !state.tasks_of(name).any(is_ready);
-    let member = |task: &Task| {
+    let slot = |task: &Task| {
         let runs = task.observed.phase == TaskPhase::Running && task.desired == Desired::Run && !task.paused;
-        let ready = if falls_back { runs } else { is_ready(task) };
-        (task.id.slot, Member { ip: task.ip, ready, gone: is_gone(&task.observed) })
+        (task.id.slot, member(task, if falls_back { runs } else { is_ready(task) }))
     };
     Some(Service {
         address: workload.service_ip,
-        tasks: state.tasks_of(name).map(member).collect(),
+        tasks: state.tasks_of(name).map(slot).collect(),
         ports: workload.spec.template.ports().cloned().collect(),
         session_affinity: workload.spec.session_affinity,
     })
+}
+
+fn member(task: &Task, ready: bool) -> Member {
+    Member { ip: task.ip, ready, gone: is_gone(&task.observed) }
+}
+
+fn is_ready(task: &Task) -> bool {
+    task.observed.is_ready() && task.desired == Desired::Run
 }
 
 /// Whether a task has no container, and hasn't had one on its node. While its node is lost, it may still have one.
