@@ -31,6 +31,9 @@ pub(crate) fn shortage(
     }
     let mut tally = Tally::default();
     for node in state.nodes().values() {
+        if missing == 0 {
+            break;
+        }
         let mut free = state.free(node).plus(freed.get(&node.name).copied().unwrap_or_default());
         while missing > 0 {
             if let Err(obstacle) = feasible_with(&needs, node, free) {

@@ -112,13 +112,13 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
         ));
     }
     let mut room = Room::new(state);
-    let ranking = Ranking::new(&room, Constraints::new(&room, &workload.name, needs));
-    let constraints = &ranking.constraints;
+    let constraints = Constraints::new(&room, &workload.name, needs);
     let nominated = constraints.nominated(&mut room, task);
-    if nominated.map_or(ranking.tally().fits() > 0, |node| constraints.check(&room, node, When::Now).is_ok())
-    {
+    let fits = |node| constraints.check(&room, node, When::Now).is_ok();
+    if nominated.map_or_else(|| state.nodes().values().any(fits), fits) {
         return None;
     }
+    let ranking = Ranking::new(&room, constraints.clone());
     room.remove_stopping();
     let volume = constraints.needs.home.as_ref().and_then(|home| home.volume.as_ref());
     let remedy =

@@ -123,7 +123,8 @@ impl NodeUse {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Usage {
-    nodes: BTreeMap<NodeName, NodeUse>,
+    #[expect(clippy::disallowed_types, reason = "it is never iterated, and a placement looks up every node")]
+    nodes: std::collections::HashMap<NodeName, NodeUse>,
     nothing: NodeUse,
 }
 
