@@ -241,6 +241,7 @@ fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
 #[ignore = "takes minutes"]
 fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
     const REPLICAS: u32 = 48;
+    const MIGRATIONS: u32 = 200;
     with("automatic", Size { schedulers: 1, nodes: 3 }, |cluster| {
         ["redis", "python"].iter().try_for_each(|image| cluster.import(image))?;
         cluster.apply(&redis(REPLICAS, "60s").replace("cpu: 50m", "cpu: 10m"))?;
@@ -262,10 +263,13 @@ fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
         let clients: Vec<_> =
             names.iter().step_by(12).map(|name| cluster.count(name, "node-1")).collect::<Result<_>>()?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
-        for node in cluster.node_names().iter().cycle().take(8) {
+        for node in cluster.node_names().iter().cycle().take(16) {
             cluster.ctl(&["taint", "node", node, "away"])?;
-            at_rest(cluster)?;
+            let migrations = at_rest(cluster)?;
             cluster.ctl(&["taint", "node", node, "away-"])?;
+            if migrations >= MIGRATIONS {
+                break;
+            }
         }
         cluster.ctl(&["balancer", "--mode", "off"])?;
         let migrations = at_rest(cluster)?;
@@ -276,7 +280,7 @@ fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
             .map(|one| one.failure)
             .collect();
         println!("{migrations} automatic migrations; aborted: {aborted:?}");
-        ensure!(migrations >= 180, "only {migrations} migrations");
+        ensure!(migrations >= MIGRATIONS, "only {migrations} migrations");
         for name in &names {
             ensure!(
                 cluster.ctl(&["exec", name, "--", "redis-cli", "get", "own"])?.trim() == name,
