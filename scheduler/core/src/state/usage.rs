@@ -121,10 +121,12 @@ impl NodeUse {
     }
 }
 
+#[expect(clippy::disallowed_types, reason = "it is never iterated, and a placement looks up every node")]
+type ByNode = std::collections::HashMap<NodeName, NodeUse>;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Usage {
-    #[expect(clippy::disallowed_types, reason = "it is never iterated, and a placement looks up every node")]
-    nodes: std::collections::HashMap<NodeName, NodeUse>,
+    nodes: ByNode,
     nothing: NodeUse,
 }
 
