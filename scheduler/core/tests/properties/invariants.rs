@@ -108,9 +108,14 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
         return Ok(());
     }
     for node in after.nodes().values() {
-        let used = after.used(&node.name);
-        let fits = used.fits(node.about.room()) || used.fits(before.used(&node.name));
-        prop_assert!(fits, "{} is overcommitted: {:?}", node.name, used);
+        // Each resource by itself: a node without free memory can still keep a replica of a volume.
+        let excess = |state: &State| state.used(&node.name).minus(node.about.room());
+        prop_assert!(
+            excess(after).fits(excess(before)),
+            "{} is overcommitted by {:?}",
+            node.name,
+            excess(after)
+        );
     }
     Ok(())
 }
