@@ -103,7 +103,9 @@ fn complete_replica_stays(state: &State, before: &SeenGroup, now: &SeenGroup) ->
     };
     let is_kept = |volume: &Volume| volume.dir == old.dir || volume.replicas().any(|one| one.dir == old.dir);
     let has_newer = now.written.is_some() && now.written >= before.written;
-    let is_unwanted = !now.is_replicated || lineage(&before.first.dir) != lineage(&now.first.dir);
+    // One batch of the log can drop an unwanted replica and turn replication on again.
+    let is_turned_off = !before.is_replicated || !now.is_replicated;
+    let is_unwanted = is_turned_off || lineage(&before.first.dir) != lineage(&now.first.dir);
     let is_primary_ready =
         state.node(&before.first.node).is_some_and(|node| node.liveness == Liveness::Ready);
     let may_go = has_newer || (is_unwanted && is_primary_ready);
