@@ -37,20 +37,10 @@ impl Reported {
         for task in assignment.tasks.values() {
             let now = (task.epoch, task.desired);
             if self.tasks.insert(task.task.clone(), now) != Some(now) {
-                reports.push(TaskReport {
-                    task: task.task.clone(),
-                    epoch: task.epoch,
-                    phase: if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped },
-                    message: String::new(),
-                    restarts: task.restarts,
-                    last_exit: None,
-                    since_ms: now_ms(),
-                    containers: Vec::new(),
-                    paused: false,
-                    motion: Default::default(),
-                    retry_ms: 0,
-                    unready: false,
-                });
+                let phase =
+                    if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+                let report = TaskReport::new(task.task.clone(), task.epoch, phase, now_ms());
+                reports.push(TaskReport { restarts: task.restarts, ..report });
             }
         }
         reports

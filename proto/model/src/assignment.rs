@@ -365,6 +365,26 @@ pub struct TaskReport {
     pub retry_ms: u64,
 }
 
+impl TaskReport {
+    /// A report of a phase, with nothing else to say.
+    pub fn new(task: TaskId, epoch: Epoch, phase: TaskPhase, since_ms: u64) -> TaskReport {
+        TaskReport {
+            task,
+            epoch,
+            phase,
+            message: String::new(),
+            restarts: 0,
+            last_exit: None,
+            since_ms,
+            unready: false,
+            containers: Vec::new(),
+            paused: false,
+            motion: Motion::default(),
+            retry_ms: 0,
+        }
+    }
+}
+
 /// What one side says of its part in a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReport {

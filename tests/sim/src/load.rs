@@ -137,20 +137,8 @@ impl Model {
 
     fn obey(&mut self, id: &TaskId) {
         let task = self.state.task(id).expect("the task exists");
-        let report = TaskReport {
-            task: id.clone(),
-            epoch: task.epoch,
-            phase: if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped },
-            message: String::new(),
-            restarts: 0,
-            last_exit: None,
-            since_ms: self.now_ms,
-            containers: Vec::new(),
-            motion: Default::default(),
-            retry_ms: 0,
-            paused: false,
-            unready: false,
-        };
+        let phase = if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+        let report = TaskReport::new(id.clone(), task.epoch, phase, self.now_ms);
         self.report(&task.node.clone().expect("it has a node"), vec![report], Vec::new());
     }
 

@@ -404,19 +404,9 @@ impl World {
 
     fn obey(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
         let Some(session) = self.state.session(name) else { return Ok(()) };
-        let tasks = assignment(&self.state, name).tasks.into_values().map(|task| TaskReport {
-            phase: if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped },
-            task: task.task,
-            epoch: task.epoch,
-            message: String::new(),
-            restarts: 0,
-            last_exit: None,
-            since_ms: self.now_ms,
-            containers: Vec::new(),
-            paused: false,
-            motion: Default::default(),
-            retry_ms: 0,
-            unready: false,
+        let tasks = assignment(&self.state, name).tasks.into_values().map(|task| {
+            let phase = if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+            TaskReport::new(task.task, task.epoch, phase, self.now_ms)
         });
         let tasks = tasks.collect();
         self.apply(said(name, session, tasks, vec![], vec![])).map(drop)
@@ -571,20 +561,8 @@ impl World {
     fn tell(&self, name: &NodeName, pick: u8, phase: TaskPhase, old: bool) -> Option<Op> {
         let tasks: Vec<_> = self.state.tasks().values().collect();
         let task = tasks.get(usize::from(pick) % tasks.len().max(1))?;
-        let report = TaskReport {
-            task: task.id.clone(),
-            epoch: Epoch(task.epoch.0.saturating_sub(u64::from(old))),
-            phase,
-            message: String::new(),
-            restarts: 0,
-            last_exit: None,
-            since_ms: self.now_ms,
-            containers: Vec::new(),
-            paused: false,
-            motion: Default::default(),
-            retry_ms: 0,
-            unready: false,
-        };
+        let epoch = Epoch(task.epoch.0.saturating_sub(u64::from(old)));
+        let report = TaskReport::new(task.id.clone(), epoch, phase, self.now_ms);
         let session = self.state.session(name)?;
         Some(said(name, session, vec![report], vec![], vec![]))
     }

@@ -399,10 +399,8 @@ impl Bench {
     fn task_report(&self, words: &Words<'_>) -> TaskReport {
         let id = words.at(2).parse().unwrap();
         let epoch = self.state.task(&id).unwrap().epoch;
+        let epoch = words.key("epoch").map_or(epoch, |text| dray_model::Epoch(text.parse().unwrap()));
         TaskReport {
-            task: id,
-            epoch: words.key("epoch").map_or(epoch, |text| dray_model::Epoch(text.parse().unwrap())),
-            phase: phase(words.at(3)),
             message: words.rest(4),
             restarts: words.key("restarts").map_or(0, |text| text.parse().unwrap()),
             last_exit: words.key("code").map(|code| Exit {
@@ -412,12 +410,8 @@ impl Bench {
                 node_oom: false,
                 at_ms: self.now_ms,
             }),
-            since_ms: self.now_ms,
-            containers: Vec::new(),
-            motion: Default::default(),
-            retry_ms: 0,
-            paused: false,
             unready: words.key("ready") == Some("no"),
+            ..TaskReport::new(id, epoch, phase(words.at(3)), self.now_ms)
         }
     }
 
@@ -434,18 +428,8 @@ impl Bench {
         };
         let tasks = assigned.tasks.into_values().filter(|task| !has_ended(task));
         let tasks = tasks.map(|task| TaskReport {
-            phase: done(task.desired),
-            task: task.task,
-            epoch: task.epoch,
-            message: String::new(),
             restarts: task.restarts,
-            last_exit: None,
-            since_ms: self.now_ms,
-            containers: Vec::new(),
-            motion: Default::default(),
-            retry_ms: 0,
-            paused: false,
-            unready: false,
+            ..TaskReport::new(task.task, task.epoch, done(task.desired), self.now_ms)
         });
         let (tasks, session) = (tasks.collect(), self.state.session(node).unwrap_or(0));
         let (migrations, images, checkpoints) = (vec![], vec![], vec![]);
