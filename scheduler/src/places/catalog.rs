@@ -37,7 +37,8 @@ impl Catalog {
     pub(super) fn catch_up(&mut self, state: &State, ring: &Ring) -> bool {
         let before = self.edition;
         let changes = ring.after(self.index).ok();
-        let mut has_new_nodes = changes.is_none();
+        let is_behind = changes.is_none();
+        let mut has_new_nodes = is_behind;
         let (mut touched, mut tasks) = (BTreeSet::new(), BTreeSet::new());
         for change in changes.into_iter().flatten() {
             match change {
@@ -51,7 +52,7 @@ impl Catalog {
                 | Change::Event(_) => {}
             }
         }
-        if self.index == 0 || ring.after(self.index).is_err() {
+        if self.index == 0 || is_behind {
             touched.extend(self.services.keys().chain(state.workloads().keys()).cloned());
         }
         self.index = state.applied();
@@ -76,8 +77,7 @@ impl Catalog {
     /// Takes in one task's change without looking at its siblings. Returns `false` if that isn't enough.
     fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
         let is_independent = state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
-        let Some((edition, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent)
-        else {
+        let Some((_, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent) else {
             return false;
         };
         let new = state.task(id).map(|task| member(task, is_ready(task)));
@@ -86,11 +86,18 @@ impl Catalog {
                 Some(member) => service.tasks.insert(id.slot, member),
                 None => service.tasks.remove(&id.slot),
             };
-            self.edition += 1;
-            self.changed.remove(&std::mem::replace(edition, self.edition));
-            self.changed.insert(self.edition, id.workload.clone());
+            self.mark_changed(id.workload.clone());
         }
         true
+    }
+
+    /// Gives a workload the next edition. Returns its entry.
+    fn mark_changed(&mut self, name: WorkloadName) -> &mut Option<Service> {
+        self.edition += 1;
+        let (edition, service) = self.services.entry(name.clone()).or_default();
+        self.changed.remove(&std::mem::replace(edition, self.edition));
+        self.changed.insert(self.edition, name);
+        service
     }
 
     fn put(&mut self, service: Option<Service>, name: WorkloadName) {
@@ -98,11 +105,7 @@ impl Catalog {
         if known.map(|(_, known)| known) == Some(&service) || known.is_none() && service.is_none() {
             return;
         }
-        self.edition += 1;
-        if let Some((old, _)) = self.services.insert(name.clone(), (self.edition, service)) {
-            self.changed.remove(&old);
-        }
-        self.changed.insert(self.edition, name);
+        *self.mark_changed(name) = service;
         if self.services.values().filter(|(_, service)| service.is_none()).count() > REMOVED_MAX {
             self.services.retain(|_, (_, service)| service.is_some());
             self.changed.retain(|_, name| self.services.contains_key(name));

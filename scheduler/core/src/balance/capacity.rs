@@ -37,11 +37,12 @@ pub(super) fn make_capacity(planner: &mut Planner<'_>) {
         // A migration that nobody will start doesn't help.
         if planner.only_suggests()
             && waited_ms >= PREEMPTION_DELAY_MS
-            && by_preemption(planner, task, &constraints, &nodes)
+            && let Some(preempting) = with_preemption(planner, task, &constraints, &nodes)
         {
+            *planner = preempting;
             continue;
         }
-        if by_migration(planner, task, &constraints, &nodes) {
+        if by_migration(planner, task, &constraints, &nodes) || planner.only_suggests() {
             continue;
         }
         // In a large cluster each round tries other nodes, so more rounds have to fail.
@@ -59,13 +60,10 @@ fn by_last_resort<'a>(
     constraints: &Constraints,
     nodes: &[&'a Node],
 ) {
-    let mut preempting = planner.clone();
-    if !by_preemption(&mut preempting, pending, constraints, nodes) {
-        return;
-    }
+    let Some(preempting) = with_preemption(planner, pending, constraints, nodes) else { return };
     let mut migrating = planner.clone();
     (migrating.is_last_resort, migrating.effort) = (true, EFFORT / 2);
-    if planner.only_suggests() || !by_migration(&mut migrating, pending, constraints, nodes) {
+    if !by_migration(&mut migrating, pending, constraints, nodes) {
         *planner = preempting;
         return;
     }
@@ -93,8 +91,7 @@ fn stuck<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
                 continue;
             }
             let constraints = Constraints::new(room, &workload.name, needs);
-            if let Some(node) = constraints.nominated(room, task) {
-                constraints.take(room, &node.name);
+            if constraints.hold_nominated(room, task).is_some() {
                 continue;
             }
             let fits = state.nodes().values().any(|node| constraints.check(room, node, When::Now).is_ok());
@@ -138,32 +135,25 @@ fn by_migration<'a>(
 ) -> bool {
     // The most promising nodes, and some others in turn.
     let (first, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
-    for node in first.iter().chain(&planner.rotated(rest.to_vec(), NODES_TRIED / 2)).take(NODES_TRIED) {
+    let rest = planner.rotated(rest.to_vec(), NODES_TRIED / 2);
+    first.iter().chain(&rest).take(NODES_TRIED).any(|node| {
         let reason =
             format!("capacity: {} is pending, and fits on {} without this task", pending.id, node.name);
-        let mut trial = planner.clone();
-        let fits = vacate(&mut trial, constraints, node, |trial, task| {
-            !trial.is_done() && evict(trial, task, &reason).is_ok()
-        });
-        planner.effort = trial.effort;
-        if fits {
-            *planner = trial;
-            return true;
-        }
-    }
-    false
+        let migrate = |trial: &mut Planner<'a>, task| !trial.is_done() && evict(trial, task, &reason).is_ok();
+        planner.attempt(|trial| vacate(trial, constraints, node, migrate))
+    })
 }
 
-/// Chooses the node on which the least important tasks, and of those the fewest, have to stop.
-fn by_preemption<'a>(
-    planner: &mut Planner<'a>,
+/// The plan with a preemption on the node where the least important tasks, and of those the fewest, have to stop.
+fn with_preemption<'a>(
+    planner: &Planner<'a>,
     pending: &Task,
     constraints: &Constraints,
     nodes: &[&'a Node],
-) -> bool {
+) -> Option<Planner<'a>> {
     let (state, own) = (planner.state, priority(planner.state, pending));
     if state.workloads().values().all(|workload| workload.spec.priority >= own) {
-        return false;
+        return None;
     }
     let gives_way = |task: &Task| {
         // It would start again beside its volumes, whatever the rules say.
@@ -194,18 +184,10 @@ fn by_preemption<'a>(
     };
     let hopeful = nodes.iter().filter(|node| state.tasks_on(&node.name).any(gives_way));
     let trials = hopeful.take(8 * NODES_TRIED).filter_map(on_node).take(NODES_TRIED);
-    let Some((_, victims, node, trial)) =
-        trials.min_by_key(|(ceiling, victims, ..)| (*ceiling, victims.len()))
-    else {
-        return false;
-    };
-    *planner = trial;
-    planner.plan.preemptions.push(Preemption {
-        pending: pending.id.clone(),
-        node: node.name.clone(),
-        victims,
-    });
-    true
+    let (_, victims, node, mut trial) =
+        trials.min_by_key(|(ceiling, victims, ..)| (*ceiling, victims.len()))?;
+    trial.plan.preemptions.push(Preemption { pending: pending.id.clone(), node: node.name.clone(), victims });
+    Some(trial)
 }
 
 /// Removes tasks from a node until the pending task fits, and keeps the capacity for it. The smallest task that is enough goes

@@ -48,19 +48,8 @@ fn wake(planner: &mut Planner<'_>) -> bool {
     // Of equal nodes one is enough to try.
     empty.dedup_by_key(|(node, _)| (node.about.capacity.cpu_millis, &node.about.labels, &node.taints));
     empty.into_iter().take(8).any(|(node, load)| {
-        let mut trial = planner.clone();
-        let pays = relieve_onto(&mut trial, &sources, &[node]) > RENT * load.cores;
-        conclude(planner, trial, pays)
+        planner.attempt(|trial| relieve_onto(trial, &sources, &[node]) > RENT * load.cores)
     })
-}
-
-/// Keeps a trial if it has succeeded. Its effort is spent either way.
-fn conclude<'a>(planner: &mut Planner<'a>, trial: Planner<'a>, succeeded: bool) -> bool {
-    planner.effort = trial.effort;
-    if succeeded {
-        *planner = trial;
-    }
-    succeeded
 }
 
 /// Empties one of the smallest and least loaded nodes.
@@ -74,12 +63,11 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
         }
         let Some(tasks) = all_movable(planner, node) else { continue };
         tried += 1;
-        let mut trial = planner.clone();
         let others: Vec<&Node> =
             in_use.iter().map(|(other, _)| *other).filter(|other| other.name != node.name).collect();
-        let is_empty =
-            empty(&mut trial, (node, &load), &tasks, &others).is_some() && survives_a_loss(&trial, &others);
-        if conclude(planner, trial, is_empty) {
+        if planner.attempt(|trial| {
+            empty(trial, (node, &load), &tasks, &others).is_some() && survives_a_loss(trial, &others)
+        }) {
             return true;
         }
     }

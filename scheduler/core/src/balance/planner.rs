@@ -39,7 +39,7 @@ pub fn expected_freeze_ms(task: &Task) -> u64 {
     Some(task.migration_record.freeze_ms).filter(|ms| *ms > 0).unwrap_or(USUAL_FREEZE_MS)
 }
 
-/// A plan in the making. A part tries something out on a clone.
+/// A plan in the making.
 #[derive(Clone)]
 pub(super) struct Planner<'a> {
     pub(super) state: &'a State,
@@ -100,6 +100,17 @@ impl<'a> Planner<'a> {
     pub(super) fn run(&mut self, part: fn(&mut Planner<'a>)) {
         self.effort = EFFORT;
         part(self);
+    }
+
+    /// Tries something out on a clone, and keeps the clone if it succeeds. The effort is spent either way.
+    pub(super) fn attempt(&mut self, action: impl FnOnce(&mut Planner<'a>) -> bool) -> bool {
+        let mut trial = self.clone();
+        let succeeded = action(&mut trial);
+        self.effort = trial.effort;
+        if succeeded {
+            *self = trial;
+        }
+        succeeded
     }
 
     pub(super) fn finish(mut self) -> BalancePlan {

@@ -124,12 +124,19 @@ impl Constraints {
         Some(&node.name)
     }
 
-    /// The node on which other tasks were preempted for this one, if it will fit there. It waits for that node: any other
-    /// may have been freed for another task.
-    pub(crate) fn nominated<'a>(&self, room: &mut Room<'a>, task: &Task) -> Option<&'a Node> {
+    /// Keeps the capacity on the node where other tasks were preempted for this one, and says when it fits there. It waits for
+    /// that node: any other may have been freed for another task.
+    pub(crate) fn hold_nominated<'a>(
+        &self,
+        room: &mut Room<'a>,
+        task: &Task,
+    ) -> Option<(&'a NodeName, When)> {
         let node = room.state().node(task.nominated_node.as_ref().filter(|name| !room.is_silent(name))?)?;
         room.remove_stopping();
-        self.check(room, node, When::AfterDepartures).is_ok().then_some(node)
+        self.check(room, node, When::AfterDepartures).ok()?;
+        let when = if self.check(room, node, When::Now).is_ok() { When::Now } else { When::AfterDepartures };
+        self.take(room, &node.name);
+        Some((&node.name, when))
     }
 
     /// Whether a node can take the task.

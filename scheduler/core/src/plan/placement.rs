@@ -52,7 +52,15 @@ fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -
         if plan.is_full() || ranked > RANKED_MAX {
             break;
         }
-        if task.nominated_node.is_some() && place_nominated(task, &needs, room, plan) {
+        let mut place =
+            |node| plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task));
+        if task.nominated_node.is_some()
+            && let Some((node, when)) =
+                Constraints::new(room, &workload.name, needs.clone()).hold_nominated(room, task)
+        {
+            if when == When::Now {
+                place(node.clone());
+            }
             common = None;
             continue;
         }
@@ -63,7 +71,7 @@ fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -
         let node = ranking.take(room);
         let is_stale = node.is_some() && ranking.constraints.has_domains();
         match node {
-            Some(node) => plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task)),
+            Some(node) => place(node),
             None if unplaced.len() < UNPLACED_MAX => unplaced.push(ranking.constraints.clone()),
             None => {}
         }
@@ -71,17 +79,6 @@ fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -
         common = (is_common && !is_stale).then_some(ranking);
     }
     unplaced
-}
-
-/// Places a task where others were preempted for it, or keeps the capacity there. Returns `false` if it no longer fits there.
-fn place_nominated(task: &Task, needs: &Needs, room: &mut Room<'_>, plan: &mut Plan) -> bool {
-    let constraints = Constraints::new(room, &task.id.workload, needs.clone());
-    let Some(node) = constraints.nominated(room, task) else { return false };
-    if constraints.check(room, node, When::Now).is_ok() {
-        plan.push_for(&task.id, Op::Place { task: task.id.clone(), node: node.name.clone() }, reason(task));
-    }
-    constraints.take(room, &node.name);
-    true
 }
 
 /// How many tasks of a job may begin now; `None`: all of them.
@@ -113,20 +110,25 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
     }
     let mut room = Room::new(state);
     let constraints = Constraints::new(&room, &workload.name, needs);
-    let nominated = constraints.nominated(&mut room, task);
-    let fits = |node| constraints.check(&room, node, When::Now).is_ok();
-    if nominated.map_or_else(|| state.nodes().values().any(fits), fits) {
+    let waits_for = |node| format!("waits for tasks to leave {node}");
+    if let Some((node, when)) = constraints.hold_nominated(&mut room, task) {
+        return (when != When::Now).then(|| waits_for(node));
+    }
+    if state.nodes().values().any(|node| constraints.check(&room, node, When::Now).is_ok()) {
         return None;
     }
-    let ranking = Ranking::new(&room, constraints.clone());
     room.remove_stopping();
+    if let Some(node) = constraints.hold(&mut room) {
+        return Some(waits_for(node));
+    }
     let volume = constraints.needs.home.as_ref().and_then(|home| home.volume.as_ref());
     let remedy =
         volume.map(|volume| format!("; `clusterctl volume move {volume} --to NODE` lets it start elsewhere"));
-    Some(match nominated.map(|node| &node.name).or_else(|| constraints.hold(&mut room)) {
-        Some(node) => format!("waits for tasks to leave {node}"),
-        None => format!("no node can take it: {}{}", ranking.tally(), remedy.unwrap_or_default()),
-    })
+    Some(format!(
+        "no node can take it: {}{}",
+        Ranking::new(&room, constraints).tally(),
+        remedy.unwrap_or_default()
+    ))
 }
 
 /// Why a task with replicated volumes doesn't fail over, and what the user can do.
