@@ -88,10 +88,10 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     let mut tasks = BTreeMap::new();
     for task in assignment.tasks.values() {
         let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        let running = Member::all_of(&id, task).into_iter().filter_map(|(member, own)| {
+        let running = Member::containers(&id, task).into_iter().filter_map(|(member, container)| {
             let usage =
                 machine.cgroups.instance(&runtime_id(&member)).usage().ok().filter(|usage| usage.pids > 0)?;
-            Some((member.number, (usage, own.template.container().resources.limits.cpu.map(|limit| limit.0))))
+            Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
         });
         let running = running.collect();
         tasks.insert(id, running);

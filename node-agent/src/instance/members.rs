@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 use container_runtime::replace_file_durably;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
+use dray_model::spec::Container;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt;
@@ -54,11 +55,16 @@ impl Member {
         Member { instance: id.clone(), number: 0, name: String::new() }
     }
 
-    /// The members that a task is to have, the main container first. Each comes with the task as if it had no other container.
-    pub(crate) fn all_of(id: &InstanceId, task: &TaskAssignment) -> Vec<(Member, TaskAssignment)> {
+    /// The members that a task is to have, the main container first.
+    pub(crate) fn containers<'a>(id: &InstanceId, task: &'a TaskAssignment) -> Vec<(Member, &'a Container)> {
         let containers = [task.template.container()].into_iter().chain(task.template.companions());
         let member = |name: &String, number| Member { instance: id.clone(), number, name: name.clone() };
-        containers.zip(0..).map(|(one, number)| (member(&one.name, number), task.with_only(one))).collect()
+        containers.zip(0..).map(|(one, number)| (member(&one.name, number), one)).collect()
+    }
+
+    /// The same, each with the task as if it had no other container.
+    pub(crate) fn all_of(id: &InstanceId, task: &TaskAssignment) -> Vec<(Member, TaskAssignment)> {
+        Member::containers(id, task).into_iter().map(|(member, one)| (member, task.with_only(one))).collect()
     }
 
     /// The container that a user names. An empty name means the main container.
@@ -142,7 +148,8 @@ pub(crate) fn active(machine: &Machine, id: &InstanceId) -> Result<Vec<Member>> 
 
 /// Writes the list of members. A task with one container needs none.
 pub(crate) fn note_members(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
-    let names: Vec<String> = Member::all_of(id, task).into_iter().map(|(member, _)| member.name).collect();
+    let names: Vec<String> =
+        Member::containers(id, task).into_iter().map(|(member, _)| member.name).collect();
     private_dir(&list_dir(machine))?;
     write(&list_file(machine, id), &names)
 }

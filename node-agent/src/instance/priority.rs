@@ -67,8 +67,8 @@ fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<Ins
     let arriving = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
     for task in assignment.tasks.values().chain(arriving.map(|migration| &migration.task)) {
         let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        for (member, own) in Member::all_of(&id, task) {
-            let shares = cpu_shares(own.template.container().resources);
+        for (member, container) in Member::containers(&id, task) {
+            let shares = cpu_shares(container.resources);
             let class = match (freezing.is_empty(), freezing.contains(&id)) {
                 (true, _) => CpuClass::Weighted(shares),
                 (false, true) => CpuClass::Weighted(shares.max(FREEZING_SHARES)),

@@ -57,7 +57,7 @@ async fn enforce(life: &Life, rules: Rules, before: &Look<Run>) -> Result<Look<R
         limit_together(machine);
         let tasks = assignment.tasks.values();
         let members = tasks.flat_map(|task| {
-            Member::all_of(&InstanceId { task: task.task.clone(), epoch: task.epoch }, task)
+            Member::containers(&InstanceId { task: task.task.clone(), epoch: task.epoch }, task)
         });
         let measure = |(member, _)| Some((run_of(machine, &member)?, written_bytes(machine, &member)));
         Ok(Look {

@@ -131,11 +131,7 @@ impl Cgroup {
     /// As [`Cgroup::apply_limits`], and when the container's processes use more memory than they may have from now on.
     pub fn replace_limits(&self, limits: &Limits) -> Result<(), CgroupError> {
         let memory = self.needed(Controller::Memory)?;
-        if let Some(most) = limits.memory_bytes
-            && let Some(used) = memory.anonymous_bytes().filter(|used| *used > most)
-        {
-            return Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: most >> 20 });
-        }
+        limits.memory_bytes.map_or(Ok(()), |limit| self.check_uses_at_most(limit))?;
         self.set_cpu_shares(limits.cpu_shares.unwrap_or(DEFAULT_SHARES))?;
         let period_us = limits.cpu_period_us.unwrap_or(DEFAULT_PERIOD_US);
         self.set_cpu_quota(CpuQuota { quota_us: limits.cpu_quota_us, period_us })?;
@@ -155,11 +151,16 @@ impl Cgroup {
     /// As [`Cgroup::apply_limits`], and when they use more memory than the limit: on v2, setting it would kill.
     pub fn limit_together(&self, memory_bytes: u64, pids: u64) -> Result<(), CgroupError> {
         self.apply_limits(&Limits { pids: Some(pids), ..Limits::default() })?;
+        self.check_uses_at_most(memory_bytes)?;
         let memory = self.needed(Controller::Memory)?;
-        if let Some(used) = memory.anonymous_bytes().filter(|used| *used > memory_bytes) {
-            return Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: memory_bytes >> 20 });
-        }
         memory.memory().set_limit(signed(memory_bytes)).map_err(memory.failed())
+    }
+
+    fn check_uses_at_most(&self, memory_bytes: u64) -> Result<(), CgroupError> {
+        match self.needed(Controller::Memory)?.anonymous_bytes().filter(|used| *used > memory_bytes) {
+            Some(used) => Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: memory_bytes >> 20 }),
+            None => Ok(()),
+        }
     }
 
     /// Sets how the container competes with its siblings for the CPUs. Does nothing before Linux 5.15, or without the cgroup.
