@@ -13,7 +13,7 @@ mod terms;
 
 pub(crate) use constraints::{Constraints, Fit, mebibytes};
 pub use draining::{DrainPlan, plan_drain};
-pub(crate) use draining::{has_nothing_to_carry, has_stopped, to_drain};
+pub(crate) use draining::{has_nothing_to_carry, to_drain};
 pub(crate) use moving::{Aim, check_moves, constraints_to_move};
 pub use moving::{Move, Wish, check_move, check_move_within, choose};
 pub(crate) use ranking::Ranking;

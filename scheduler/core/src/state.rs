@@ -28,7 +28,7 @@ pub use migrations::{FINISHED_KEPT, Migrations};
 pub(crate) use requests::Known;
 pub use requests::{REQUESTS_KEPT, Requests};
 pub use shares::{CHECKPOINT_COPIES, IMAGE_COPIES};
-pub(crate) use usage::{Claim, disk, needs};
+pub(crate) use usage::{Claim, disk, has_stopped, needs};
 pub use usage::{NodeUse, Taken};
 pub use volumes::Volumes;
 

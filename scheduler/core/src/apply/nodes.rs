@@ -8,7 +8,7 @@ use super::levels::seat_first;
 use crate::outcome::{Blocked, Reply};
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
-use crate::state::State;
+use crate::state::{State, has_stopped};
 use dray_model::event::Level as Severity;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::{About, LabelChanges};
@@ -152,12 +152,10 @@ pub(super) fn lose(state: &mut State, name: &NodeName, session: u64) -> Result<R
     Ok(Reply::Done)
 }
 
-/// Nobody knows what becomes of the tasks of a lost node; but what has ended for good has ended.
+/// Nobody knows what becomes of the tasks of a lost node; except for those that had stopped.
 fn mark_unknown(state: &mut State, name: &NodeName) {
     let now_ms = state.clock_ms();
-    let live = state
-        .tasks_on(name)
-        .filter(|task| task.observed.phase != TaskPhase::Stopped && !state.has_ended(task));
+    let live = state.tasks_on(name).filter(|task| !has_stopped(task));
     let ids: Vec<TaskId> = live.map(|task| task.id.clone()).collect();
     for id in ids {
         state.edit_task(&id, |task| {

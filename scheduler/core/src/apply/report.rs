@@ -7,7 +7,7 @@ use super::{images, volumes};
 use crate::moves;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{State, has_stopped};
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, TaskReport};
 use dray_model::event::Level;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
@@ -32,7 +32,7 @@ pub(super) fn report(
 }
 
 fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
-    let Some(task) = state.task(&report.task).filter(|task| counts(state, task, node, report)) else {
+    let Some(task) = state.task(&report.task).filter(|task| counts(task, node, report)) else {
         return;
     };
     let (old, new) = (&task.observed, observed(task, report));
@@ -86,12 +86,12 @@ fn observed(task: &Task, report: &TaskReport) -> Observed {
 
 /// Whether this is what the node has said before.
 pub(super) fn is_known(state: &State, node: &NodeName, report: &TaskReport) -> bool {
-    let task = state.task(&report.task).filter(|task| counts(state, task, node, report));
+    let task = state.task(&report.task).filter(|task| counts(task, node, report));
     task.is_some_and(|task| task.observed == observed(task, report))
 }
 
 /// Whether a report is about the present and possible.
-fn counts(state: &State, task: &Task, node: &NodeName, report: &TaskReport) -> bool {
+fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let current = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
     let possible = match report.phase {
         // Nobody may run the task from here on: only true if it was asked for.
@@ -105,9 +105,9 @@ fn counts(state: &State, task: &Task, node: &NodeName, report: &TaskReport) -> b
         | TaskPhase::Exited
         | TaskPhase::Failed => true,
     };
-    // The last word of an epoch. What has ended for good can only be removed.
-    let is_over = state.has_ended(task) && task.desired == Desired::Run;
-    current && possible && task.observed.phase != TaskPhase::Stopped && !is_over
+    // A task that has exited can only be removed: its capacity may be another's by now.
+    let is_removed = (task.observed.phase, report.phase) == (TaskPhase::Exited, TaskPhase::Stopped);
+    current && possible && (!has_stopped(task) || is_removed)
 }
 
 fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {

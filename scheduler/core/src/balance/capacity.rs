@@ -3,10 +3,10 @@
 use super::planner::{EFFORT, Planner};
 use super::rules::evict;
 use crate::command::Preemption;
-use crate::place::{Constraints, When, has_stopped};
+use crate::place::{Constraints, When};
 use crate::plan::{by_priority, due};
 use crate::refusal::Obstacle;
-use crate::state::{Claim, State};
+use crate::state::{Claim, State, has_stopped};
 use dray_model::{Desired, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

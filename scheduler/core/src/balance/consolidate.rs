@@ -4,7 +4,8 @@
 use super::planner::Planner;
 use super::relief::{contended, relieve_onto};
 use crate::load::{KNEE, NodeLoad};
-use crate::place::{When, has_stopped};
+use crate::place::When;
+use crate::state::has_stopped;
 use dray_model::resources::Amounts;
 use dray_model::usage::millis;
 use dray_model::{Node, Task};

@@ -6,7 +6,7 @@ use crate::outcome::Blocked;
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::spares::check_serving;
-use crate::state::State;
+use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::spec::MigrationOverrides;
 use dray_model::{Task, TaskPhase};
@@ -48,11 +48,6 @@ pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
         state.tasks_on(node).filter(|task| !has_stopped(task) && !state.is_seated(task)).collect();
     tasks.sort_by_cached_key(|task| Reverse(state.needs(&task.id).memory_bytes));
     tasks
-}
-
-/// Whether a task's node has reported that it no longer runs.
-pub(crate) fn has_stopped(task: &Task) -> bool {
-    matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped)
 }
 
 /// The slots with volumes on a draining node that no running task carries away, each with what keeps them there, if anything.

@@ -165,7 +165,7 @@ impl Usage {
         let Some(node) = &task.node else { return };
         let entry = self.nodes.entry(node.clone()).or_default();
         entry.tasks.insert(task.id.clone());
-        if !has_ended(task) {
+        if !has_stopped(task) {
             entry.add(Claim::of(tables, task));
         }
     }
@@ -173,7 +173,7 @@ impl Usage {
     pub(super) fn drop_task(&mut self, tables: &Tables, task: &Task) {
         let Some(entry) = task.node.as_ref().and_then(|node| self.nodes.get_mut(node)) else { return };
         entry.tasks.remove(&task.id);
-        if !has_ended(task) {
+        if !has_stopped(task) {
             entry.remove(Claim::of(tables, task));
         }
         self.tidy(task.node.as_ref());
@@ -234,8 +234,8 @@ pub(crate) fn disk(bytes: u64) -> Amounts {
     Amounts { disk_bytes: bytes, ..Amounts::default() }
 }
 
-/// Whether nothing runs of a task that its node has.
-fn has_ended(task: &Task) -> bool {
+/// Whether a task's node has reported that it no longer runs. That frees its reservation, so it is final for the epoch.
+pub(crate) fn has_stopped(task: &Task) -> bool {
     matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited)
 }
 
