@@ -36,6 +36,15 @@ pub(crate) fn place(name: &str) -> Result<Place> {
     Ok(Place { configured: name.to_owned(), dirs: own.into_iter().map(|dir| dir.join(name)).collect() })
 }
 
+/// Gives all containers together a quarter of an agent's CPU weight, as the systemd units do. The agents create the cgroup.
+pub(crate) fn lower_cpu_weight(dirs: &[PathBuf]) -> Result<()> {
+    let files = |dir: &PathBuf| [(dir.join("cpu.shares"), "256"), (dir.join("cpu.weight"), "25")];
+    for (file, weight) in dirs.iter().flat_map(files).filter(|(file, _)| file.exists()) {
+        fs::write(&file, weight).with_context(|| format!("failed to write {}", file.display()))?;
+    }
+    Ok(())
+}
+
 /// The directories of a process's cgroup, given the contents of its `mountinfo` and `cgroup` files.
 fn own_dirs(mountinfo: &str, own: &str) -> Vec<PathBuf> {
     let mounts = mountinfo.lines().filter_map(cgroup_mount);

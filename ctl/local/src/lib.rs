@@ -91,7 +91,8 @@ impl Cluster {
     /// Waits until all members work. Fails if a process ends meanwhile, or if this takes too long. `say` gets the names of
     /// the members that are missing.
     pub async fn until_ready(&self, patience: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
-        health::wait(self.layout(), patience, say).await
+        health::wait(self.layout(), patience, say).await?;
+        cgroup::lower_cpu_weight(&self.record.cgroups)
     }
 
     /// The names, addresses and directories of the cluster.
