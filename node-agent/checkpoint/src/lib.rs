@@ -22,6 +22,11 @@
 //! - [`loopback`]: keeps the connections within a task still while CRIU works
 //! - [`files`]: a directory tree as a stream of checked chunks, and back
 
+#[cfg(not(target_arch = "x86_64"))]
+compile_error!(
+    "the node agent supports only x86-64: dirty page tracking and syscall injection depend on its ABI"
+);
+
 pub mod bounded;
 mod checksums;
 pub mod criu;
@@ -36,7 +41,6 @@ pub mod locks;
 pub mod loopback;
 pub mod manifest;
 mod netlink;
-#[cfg(target_arch = "x86_64")]
 pub mod pager;
 pub mod pages;
 pub mod preflight;
@@ -50,7 +54,6 @@ mod together;
 pub mod traced;
 pub mod verify;
 mod vfork;
-#[cfg(target_arch = "x86_64")]
 mod vmas;
 pub mod watches;
 pub mod withhold;

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The size of a page in bytes. This crate tracks memory on x86-64 only.
+/// The size of a page in bytes.
 pub const PAGE_BYTES: u64 = 4096;
 
 /// Addresses from `start` up to but not including `end`, both multiples of [`PAGE_BYTES`].

@@ -91,7 +91,7 @@ fn program(types: &Types<'_>) -> Option<[u64; 22]> {
     ])
 }
 
-#[cfg(all(test, target_arch = "x86_64"))]
+#[cfg(test)]
 mod tests {
     use nix::sys::signal::{Signal, kill};
     use nix::sys::wait::{WaitPidFlag, waitpid};

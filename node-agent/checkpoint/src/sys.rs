@@ -15,25 +15,18 @@ use nix::unistd::write;
 
 use crate::criu::jail::Jail;
 
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod bpf;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod fork;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod notify;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod pagemap;
 pub(crate) mod perf;
 pub(crate) mod process;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod protect;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod ptrace;
 pub(crate) mod sched;
 pub(crate) mod socket;
 pub(crate) mod terminal;
 pub(crate) mod timer;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod uffd;
 
 /// What a child does between fork and exec. Everything is opened and allocated before the fork.

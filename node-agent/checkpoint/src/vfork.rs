@@ -16,6 +16,7 @@ use crate::criu::Refused;
 use crate::dirty::process::sharing;
 use crate::dump::{PATIENCE, refusal};
 use crate::freezer::{Freezer, FreezerError};
+use crate::sys::ptrace::{interrupt, seize};
 use crate::traced::wait_untraced;
 
 /// How long children may take to become their programs. After that the container is frozen as it is.
@@ -42,9 +43,7 @@ fn let_children_pass(freezer: &Freezer) -> Result<(), FreezerError> {
         if parents.is_empty() || begun.elapsed() > EXEC_TIMEOUT {
             return Ok(());
         }
-        #[cfg(target_arch = "x86_64")]
         for parent in parents {
-            use crate::sys::ptrace::{interrupt, seize};
             // This fails for a thread that an earlier turn has seized.
             let _seized = seize(parent).and_then(|()| interrupt(parent));
         }

@@ -366,7 +366,6 @@ fn images(container: &Container, begin: &str) -> BTreeMap<OsString, Vec<u8>> {
     wanted.map(|entry| (entry.file_name(), fs::read(entry.path()).expect("image"))).collect()
 }
 
-#[cfg(target_arch = "x86_64")]
 #[test]
 fn images_have_no_memory_that_is_carried() {
     for mib in env::var("DRAY_TEST_SIZES").as_deref().unwrap_or("16").split(' ') {
@@ -390,7 +389,6 @@ fn images_have_no_memory_that_is_carried() {
 }
 
 /// CRIU finds that it can't write, and never comes to where the memory is withheld.
-#[cfg(target_arch = "x86_64")]
 #[test]
 fn a_dump_that_fails_before_memory_is_withheld_leaves_nothing() {
     let container = Container::start(1);

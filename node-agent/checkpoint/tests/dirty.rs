@@ -1,5 +1,4 @@
 //! Memory that is followed while it changes, and compared with what it should be. Needs root and a cgroup freezer.
-#![cfg(target_arch = "x86_64")]
 #![expect(unreachable_pub, reason = "the modules are shared by several test binaries")]
 
 mod blocked;

@@ -1,5 +1,4 @@
 //! Real calls in real processes. Needs root, `bash` and `unshare`.
-#![cfg(target_arch = "x86_64")]
 #![expect(unreachable_pub, reason = "the modules are shared by several test binaries")]
 
 mod heap;

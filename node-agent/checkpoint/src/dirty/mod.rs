@@ -30,27 +30,17 @@ use thiserror::Error;
 use crate::freezer::{Freezer, FreezerError};
 use crate::ranges::Ranges;
 
-#[cfg(target_arch = "x86_64")]
 mod direct;
-#[cfg(target_arch = "x86_64")]
 mod engine;
-#[cfg(target_arch = "x86_64")]
 mod entries;
-#[cfg(target_arch = "x86_64")]
 mod frames;
-#[cfg(target_arch = "x86_64")]
 pub(crate) mod maps;
-#[cfg(target_arch = "x86_64")]
 mod pagemap;
 pub(crate) mod process;
 mod read;
-#[cfg(target_arch = "x86_64")]
 mod shared;
-#[cfg(target_arch = "x86_64")]
 mod sums;
-#[cfg(target_arch = "x86_64")]
 mod track;
-#[cfg(target_arch = "x86_64")]
 mod tracked;
 
 pub use read::{PageBatch, Read, ReadError, read_pages};
@@ -59,7 +49,6 @@ pub use read::{PageBatch, Read, ReadError, read_pages};
 ///
 /// # Errors
 /// When the processes can't be listed.
-#[cfg(target_arch = "x86_64")]
 pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> {
     let mut found = BTreeMap::new();
     for pid in freezer.pids()? {
@@ -92,12 +81,9 @@ pub struct Tracker {
     freezer: Freezer,
     /// Whether private pages of files are tracked.
     with_files: bool,
-    #[cfg(target_arch = "x86_64")]
     tracked: BTreeMap<i32, tracked::Tracked>,
     /// The processes, as the container numbers them, that have ended since somebody has made use of a scan.
-    #[cfg(target_arch = "x86_64")]
     ended: Vec<u32>,
-    #[cfg(target_arch = "x86_64")]
     shared: shared::Shared,
 }
 

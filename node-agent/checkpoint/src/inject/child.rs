@@ -99,7 +99,6 @@ fn number(error: &InjectError) -> i32 {
         InjectError::NotNative { .. } => libc::ENOEXEC,
         InjectError::NoInstruction { .. } => libc::ENOSYS,
         InjectError::Ended { .. } => libc::ESRCH,
-        InjectError::Architecture => libc::EOPNOTSUPP,
         InjectError::Thread(cause)
         | InjectError::Seize { cause, .. }
         | InjectError::Trace { cause, .. }

@@ -31,28 +31,17 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-#[cfg(target_arch = "x86_64")]
 mod child;
-#[cfg(target_arch = "x86_64")]
 mod found;
-#[cfg(target_arch = "x86_64")]
 mod halt;
-#[cfg(target_arch = "x86_64")]
 mod instruction;
-#[cfg(target_arch = "x86_64")]
 mod page;
-#[cfg(target_arch = "x86_64")]
 mod parcel;
-#[cfg(target_arch = "x86_64")]
 mod tracee;
-#[cfg(target_arch = "x86_64")]
 mod wait;
 
-#[cfg(target_arch = "x86_64")]
 pub use child::visit_by_child;
-#[cfg(target_arch = "x86_64")]
 pub(crate) use halt::halted;
-#[cfg(target_arch = "x86_64")]
 pub use tracee::Visit;
 
 /// How long a running process may take to stop. Usually it takes a tenth of a millisecond. A process that waits for a disk
@@ -61,7 +50,6 @@ const PATIENCE: Duration = Duration::from_millis(200);
 
 /// How long a restored process that has not run yet may take to stop. Only its own restore waits for it, and a container
 /// with little processor time may not get any for a while.
-#[cfg(target_arch = "x86_64")]
 pub(crate) const HELD_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long a stopped process may take to begin a call, and then to end it. Only a frozen process takes longer, or one
@@ -71,9 +59,6 @@ const CALL_PATIENCE: Duration = Duration::from_secs(2);
 /// Why a process could not be made to do something. Unless it has ended, it goes on as before.
 #[derive(Debug, Error)]
 pub enum InjectError {
-    /// This machine's processor is none for which this module is written.
-    #[error("calls can be injected on x86-64 only")]
-    Architecture,
     /// The thread that traces the process can't be started.
     #[error("start a tracing thread")]
     Thread(#[source] io::Error),
@@ -139,7 +124,6 @@ pub enum InjectError {
 ///
 /// # Errors
 /// When the process can't be stopped, or `errand` fails. Unless the process has ended, it goes on as before.
-#[cfg(target_arch = "x86_64")]
 pub fn visit<T, E>(pid: i32, errand: impl FnOnce(&mut Visit) -> Result<T, E> + Send) -> Result<T, E>
 where
     T: Send,
@@ -157,7 +141,6 @@ where
 }
 
 /// Makes a whole visit. The calling thread must end afterwards.
-#[cfg(target_arch = "x86_64")]
 fn pay<T, E: From<InjectError>>(
     mut visit: Visit,
     patience: Duration,

@@ -27,15 +27,9 @@ fn flags(cpuinfo: &str) -> BTreeSet<String> {
 }
 
 /// The size of the save area for the registers that the kernel has enabled (Intel's manual, volume 1, 13.2: leaf 0xD, EBX).
-#[cfg(target_arch = "x86_64")]
 fn xsave_bytes() -> u32 {
     let highest = core::arch::x86_64::__cpuid(0).eax;
     if highest < 0xd { 0 } else { core::arch::x86_64::__cpuid_count(0xd, 0).ebx }
-}
-
-#[cfg(not(target_arch = "x86_64"))]
-fn xsave_bytes() -> u32 {
-    0
 }
 
 #[cfg(test)]

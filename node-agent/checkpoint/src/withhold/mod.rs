@@ -24,46 +24,20 @@
 //! slow and harmless.
 
 use std::collections::BTreeMap;
-#[cfg(not(target_arch = "x86_64"))]
-use std::path::Path;
-#[cfg(not(target_arch = "x86_64"))]
-use std::sync::{Arc, atomic::AtomicBool};
 
-#[cfg(not(target_arch = "x86_64"))]
-use crate::inject::InjectError;
 use crate::ranges::Ranges;
 
-#[cfg(target_arch = "x86_64")]
 mod answer;
-#[cfg(target_arch = "x86_64")]
 mod filter;
-#[cfg(target_arch = "x86_64")]
 mod gate;
-#[cfg(target_arch = "x86_64")]
 mod supervisor;
 
-#[cfg(target_arch = "x86_64")]
 pub(crate) use supervisor::withhold;
 
 /// Does in advance what takes time, best while nothing is frozen. If this isn't called, it is done when it is needed.
-#[cfg(target_arch = "x86_64")]
 pub(crate) fn prepare() {
     crate::vmas::prepare();
 }
 
-/// Does nothing on this processor.
-#[cfg(not(target_arch = "x86_64"))]
-pub(crate) fn prepare() {}
-
 /// The memory that CRIU must not see, by process id on this machine.
 pub type Carried = BTreeMap<i32, Ranges>;
-
-/// Fails on this processor: nothing can be kept from CRIU, so nothing may be carried without it.
-#[cfg(not(target_arch = "x86_64"))]
-pub(crate) fn withhold(
-    _criu: i32,
-    _images: &Path,
-    _carried: Carried,
-) -> Result<Arc<AtomicBool>, InjectError> {
-    Err(InjectError::Architecture)
-}

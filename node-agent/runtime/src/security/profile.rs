@@ -63,17 +63,12 @@ const COMMON: &str = "
 ";
 
 /// Calls that newer architectures don't have any more.
-#[cfg(target_arch = "x86_64")]
 const LEGACY: &str = "
     access chmod chown creat lchown link lstat mkdir mknod open readlink rename rmdir stat symlink unlink utime utimes
     futimesat
     alarm arch_prctl dup2 epoll_create epoll_wait epoll_ctl_old epoll_wait_old eventfd fork getdents getpgrp
     get_thread_area inotify_init pause pipe poll select set_thread_area signalfd time uretprobe vfork
 ";
-
-/// Calls that newer architectures don't have any more.
-#[cfg(not(target_arch = "x86_64"))]
-const LEGACY: &str = "";
 
 /// Known, and forbidden on every architecture.
 const FORBIDDEN: &str = "
@@ -85,13 +80,8 @@ const FORBIDDEN: &str = "
     io_uring_enter io_uring_register io_uring_setup
 ";
 
-/// Known, and forbidden where it exists.
-#[cfg(target_arch = "x86_64")]
+/// Forbidden calls that only x86 has.
 const FORBIDDEN_LEGACY: &str = "ioperm iopl modify_ldt";
-
-/// Known, and forbidden where it exists.
-#[cfg(not(target_arch = "x86_64"))]
-const FORBIDDEN_LEGACY: &str = "";
 
 /// Argument values of `personality` that change nothing dangerous: native Linux, its 32-bit and its old-uname variants,
 /// and the question what it is.
