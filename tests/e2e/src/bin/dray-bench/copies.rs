@@ -60,7 +60,7 @@ fn start(cluster: &Cluster, rate: u32, copies: u32) -> Result<()> {
         "name": "main",
         "image": "python:3.11",
         "user": "0",
-        "command": ["/usr/bin/python3", "-c", include_str!("writer.py"), rate.to_string()],
+        "command": ["/usr/bin/python3", "-c", include_str!("copies/writer.py"), rate.to_string()],
         "volumes": [{ "name": "data", "mountPath": "/data", "size": "1Gi", "copies": copies, "copyEvery": EVERY }],
     });
     let spec = json!({ "kind": "service", "template": { "containers": [container], "stopGrace": "0s" } });
