@@ -22,7 +22,7 @@ use crate::moves::Site;
 use crate::place::Room;
 use crate::spares::Spares;
 use crate::state::State;
-use dray_model::ids::{NodeName, TaskId};
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -89,6 +89,8 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// The tasks that the steps are about.
     tasks: BTreeSet<TaskId>,
+    /// The workloads whose update the plan fails. A rollback changes the template that later steps would be based on.
+    failed_updates: BTreeSet<WorkloadName>,
     steps_max: usize,
 }
 
@@ -122,7 +124,7 @@ impl Plan {
     /// Adds a step about a task, unless there is one already: the first
     /// planner to decide about a task is the only one in this plan.
     fn push_for(&mut self, task: &TaskId, op: Op, reason: impl Into<String>) {
-        if self.tasks.insert(task.clone()) {
+        if !self.failed_updates.contains(&task.workload) && self.tasks.insert(task.clone()) {
             self.push(op, reason);
         }
     }

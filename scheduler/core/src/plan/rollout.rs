@@ -47,6 +47,7 @@ fn plan_update<'a>(update: &Update<'a>, spares: &mut Spares<'a>, plan: &mut Plan
         }
         Next::Fail(failure) => {
             let reason = format!("{}: {}", failure.task, failure.why);
+            plan.failed_updates.insert(name.clone());
             plan.push(Op::FailUpdate { workload: name, revision, failure: Box::new(failure) }, reason);
         }
     }
