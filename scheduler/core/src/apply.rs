@@ -235,7 +235,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::CreateTask { workload, slot } => tasks::create(state, workload, *slot),
         Op::Place { task, node } => tasks::place(state, task, node),
         Op::PauseTask { task, paused } => pause::set(state, task, *paused),
-        Op::StopTask { task } => tasks::stop(state, task),
+        Op::StopTask { task } => tasks::stop_planned(state, task),
         Op::RemoveTask { task } => tasks::remove(state, task),
         Op::HoldCluster { node, seen } => hold::begin(state, node, *seen),
         Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),

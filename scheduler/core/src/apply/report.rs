@@ -96,13 +96,14 @@ fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let possible = match report.phase {
         // Nobody may run the task from here on: only true if it was asked for.
         TaskPhase::Stopped => task.desired == Desired::Stop,
+        // A stop that is already in the log wins: the task will be placed again, so it mustn't count as completed.
+        TaskPhase::Exited => task.desired == Desired::Run,
         // The scheduler's words, not an agent's.
         TaskPhase::Pending | TaskPhase::Unknown => false,
         TaskPhase::Preparing
         | TaskPhase::Running
         | TaskPhase::BackOff
         | TaskPhase::Stopping
-        | TaskPhase::Exited
         | TaskPhase::Failed => true,
     };
     // A task that has exited can only be removed: its capacity may be another's by now.
