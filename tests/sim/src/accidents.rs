@@ -9,6 +9,7 @@ use crate::scheduler::{Disk, Scheduler};
 use crate::world::World;
 use dray_model::InstanceId;
 use scheduler_core::replica::Founding;
+use scheduler_core::state::Identity;
 use std::collections::BTreeMap;
 
 /// What the operator has, and what must survive.
@@ -18,6 +19,8 @@ pub struct Accidents {
     copies: Vec<BTreeMap<u64, Disk>>,
     /// The newest data that the operator could put back.
     newest: Disk,
+    /// The identity of that data, and the term and index of its last entry.
+    newest_log: Option<(Identity, (u64, u64))>,
     /// The node, instance and run of every container when the accidents began.
     containers: Option<Vec<(u64, InstanceId, u64)>>,
     may_lose_writes: bool,
@@ -141,16 +144,21 @@ fn pass(world: &mut World, ms: std::ops::Range<u64>) -> Result<(), Broken> {
     world.run_until(end_ms)
 }
 
-/// Copies the most advanced log that has everything that the nodes have seen, if a scheduler runs with one.
+/// Keeps the most advanced log that has everything that the nodes have seen: that of a running scheduler, or the copy from before.
 fn keep_newest(world: &mut World) {
-    let complete = world.schedulers.values().filter_map(|scheduler| {
-        let replica = scheduler.replica.as_ref()?;
-        let identity = replica.state().identity();
-        let has_all = world.nodes.values().all(|node| identity.check_contains(node.seen().as_ref()).is_ok());
-        (has_all && identity.hold().is_none()).then(|| (replica.last_entry(), scheduler))
-    });
-    if let Some((_, scheduler)) = complete.max_by_key(|(last, _)| *last) {
-        world.accidents.newest = scheduler.copy_disk();
+    let World { nodes, schedulers, accidents, .. } = world;
+    let is_complete = |identity: &Identity| {
+        let has_all = nodes.values().all(|node| identity.check_contains(node.seen().as_ref()).is_ok());
+        has_all && identity.hold().is_none()
+    };
+    for scheduler in schedulers.values() {
+        let Some(replica) = &scheduler.replica else { continue };
+        let (identity, last) = (replica.state().identity(), replica.last_entry());
+        let kept = accidents.newest_log.as_ref().filter(|(identity, _)| is_complete(identity));
+        if is_complete(identity) && kept.is_none_or(|(_, kept)| last >= *kept) {
+            (accidents.newest, accidents.newest_log) =
+                (scheduler.copy_disk(), Some((identity.clone(), last)));
+        }
     }
 }
 
