@@ -292,6 +292,8 @@ fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
         // The program executes itself now and then, and has fewer threads until it has started again.
         if before.len() < 4 {
             before = tasks().map(|task| (ran(&task.path()), task.path())).collect();
+            // A thread that exits between the listing and the reading would look stopped for ever.
+            before.retain(|(ran, _)| !ran.is_empty());
         }
         thread::sleep(Duration::from_millis(50));
         // All but the test harness's own, which waits.
@@ -299,7 +301,7 @@ fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
         if still <= 1 && before.len() >= 4 {
             break;
         }
-        assert!(Instant::now() < deadline, "{still} of {} threads have not run since", before.len());
+        assert!(Instant::now() < deadline, "{still} of these threads have not run since: {before:?}");
     }
 }
 
