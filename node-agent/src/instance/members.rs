@@ -62,7 +62,7 @@ impl Member {
         containers.zip(0..).map(|(one, number)| (member(&one.name, number), one)).collect()
     }
 
-    /// The same, each with the task as if it had no other container.
+    /// The members that a task is to have, each with the task as if it had no other container.
     pub(crate) fn all_of(id: &InstanceId, task: &TaskAssignment) -> Vec<(Member, TaskAssignment)> {
         Member::containers(id, task).into_iter().map(|(member, one)| (member, task.with_only(one))).collect()
     }

@@ -4,7 +4,7 @@ use super::{overtaken, tasks};
 use crate::command::Preemption;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{State, has_stopped};
 use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
 use dray_model::event::Level;
 use dray_model::validate::Violation;
@@ -41,9 +41,9 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Repl
     let Preemption { pending, node, victims } = preemption;
     let priority = |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
     let gives_way = |id: &TaskId| {
-        let runs = state
-            .task(id)
-            .is_some_and(|task| task.desired == Desired::Run && task.node.as_ref() == Some(node));
+        let runs = state.task(id).is_some_and(|task| {
+            task.desired == Desired::Run && task.node.as_ref() == Some(node) && !has_stopped(task)
+        });
         runs && priority(id) < priority(pending)
     };
     if !(state.task(pending).is_some_and(|task| state.is_waiting(task)) && victims.iter().all(gives_way)) {

@@ -152,7 +152,7 @@ pub(super) fn lose(state: &mut State, name: &NodeName, session: u64) -> Result<R
     Ok(Reply::Done)
 }
 
-/// Nobody knows what becomes of the tasks of a lost node; except for those that had stopped.
+/// Nobody knows what becomes of the tasks of a lost node, except for those that had stopped.
 fn mark_unknown(state: &mut State, name: &NodeName) {
     let now_ms = state.clock_ms();
     let live = state.tasks_on(name).filter(|task| !has_stopped(task));

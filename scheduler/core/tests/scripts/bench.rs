@@ -197,6 +197,11 @@ impl Bench {
             "pause-task" => Op::PauseTask { task: words.at(1).parse().unwrap(), paused: true },
             "unpause-task" => Op::PauseTask { task: words.at(1).parse().unwrap(), paused: false },
             "stop" => Op::StopTask { task: words.at(1).parse().unwrap() },
+            "preempt" => Op::Preempt(scheduler_core::command::Preemption {
+                pending: words.at(1).parse().unwrap(),
+                node: name(words.at(2)),
+                victims: vec![words.at(3).parse().unwrap()],
+            }),
             "cordon" => Op::Cordon { node: name(words.at(1)) },
             "uncordon" => Op::Uncordon { node: name(words.at(1)) },
             "forget" => Op::DeleteNode { node: name(words.at(1)), force: words.key("force").is_some() },
