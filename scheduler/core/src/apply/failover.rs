@@ -9,7 +9,7 @@ use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
 use crate::state::State;
 use dray_model::event::Level as Severity;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Volume, VolumeCopy, VolumeDir, VolumeId};
+use dray_model::{Desired, Volume, VolumeCopy, VolumeDir, VolumeId};
 
 /// A slot goes on from the second copies of its volumes, because their node is lost.
 pub(super) fn take_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
@@ -34,6 +34,10 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> 
         )));
     }
     let ended_ms = state.node(lost).map_or(state.clock_ms(), |node| node.since_ms);
+    // If the node comes back before the task is placed, the task must not resume there, on the volumes that are left behind.
+    if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_ended(task)) {
+        state.edit_task(task, |task| task.desired = Desired::Stop);
+    }
     go_on(state, task, ended_ms);
     Ok(Reply::Done)
 }
