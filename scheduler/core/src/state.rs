@@ -273,10 +273,14 @@ impl State {
         self.workload(&task.id.workload).is_some_and(|workload| workload.spec.kind == WorkloadKind::Daemon)
     }
 
+    /// Whether a workload wants a task in this slot.
+    pub(crate) fn is_wanted(&self, slot: &TaskId) -> bool {
+        self.workload(&slot.workload).is_some_and(|workload| workload.wants(slot.slot))
+    }
+
     /// Whether a task waits for a node: its workload wants it, and nobody may run it.
     pub fn is_waiting(&self, task: &Task) -> bool {
-        let wanted = self.workload(&task.id.workload).is_some_and(|workload| workload.wants(task.id.slot));
-        wanted && self.is_vacant(task) && !self.is_done(task)
+        self.is_wanted(&task.id) && self.is_vacant(task) && !self.is_done(task)
     }
 
     /// Whether a node was deleted and can be forgotten: nothing that may come of what it did is still open.
@@ -401,7 +405,7 @@ impl State {
     /// for a node counts on its data, too.
     pub fn user_of_volume<'v>(&self, volume: &'v Volume) -> Option<&'v TaskId> {
         let slot = &volume.id.task;
-        let wanted = self.workload(&slot.workload).is_some_and(|workload| workload.wants(slot.slot));
+        let wanted = self.is_wanted(slot);
         let runs = || self.task(slot).is_some_and(|task| !self.is_vacant(task));
         Some(slot).filter(|_| !volume.id.is_left_behind() && (wanted || runs()))
     }

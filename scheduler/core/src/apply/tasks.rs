@@ -117,14 +117,10 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
 
 /// A stop by the planner. A task that has completed since the plan was made stays: once stopped, it would be placed again.
 pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
-    if is_wanted(state, id) && state.is_done(&existing(state, id)?) {
+    if state.is_wanted(id) && state.is_done(&existing(state, id)?) {
         return Err(overtaken(format!("task {id} has work left")));
     }
     stop(state, id)
-}
-
-fn is_wanted(state: &State, id: &TaskId) -> bool {
-    state.workload(&id.workload).is_some_and(|workload| workload.wants(id.slot))
 }
 
 /// Asks the owner to end a task. A migration that isn't decided is aborted
@@ -145,7 +141,7 @@ pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
 /// Forgets a task that nobody may run and that its workload doesn't want.
 pub(super) fn remove(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     let task = existing(state, id)?;
-    if is_wanted(state, id) || !state.is_vacant(&task) {
+    if state.is_wanted(id) || !state.is_vacant(&task) {
         return Err(overtaken(format!("task {id} is surplus and ended")));
     }
     end_all(state, id);
