@@ -90,8 +90,8 @@ impl Cluster {
 
     /// Waits until all members work. Fails if a process ends meanwhile, or if this takes too long. `say` gets the names of
     /// the members that are missing.
-    pub async fn until_ready(&self, patience: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
-        health::wait(self.layout(), patience, say).await?;
+    pub async fn until_ready(&self, timeout: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
+        health::wait(self.layout(), timeout, say).await?;
         cgroup::lower_cpu_weight(&self.record.cgroups)
     }
 
