@@ -9,7 +9,7 @@ readonly here
 readonly running_packages=(
     iproute2 busybox-static perl-base
     ca-certificates debian-archive-keyring xz-utils zstd util-linux
-    nftables
+    nftables tini
 )
 # Building: Rust's linker, C parts of dependencies, the wire contract; passt joins local clusters to the machine. The tests encrypt.
 readonly building_packages=(gcc libc6-dev protobuf-compiler git passt wireguard-tools wireguard-go)

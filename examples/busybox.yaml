@@ -8,7 +8,6 @@ metadata:
   labels:
     app: counter
 spec:
-  kind: service
   replicas: 1
   template:
     containers:
@@ -21,7 +20,7 @@ spec:
         resources:
           requests: { cpu: 50m, memory: 16Mi, pids: 16 }
           limits: { memory: 64Mi, pids: 64 }
-    stopGrace: 2s
+    terminationGracePeriod: 2s
   migration:
     mode: auto
     timeout: 30s

@@ -10,7 +10,6 @@ metadata:
     app: postgres
     tier: database
 spec:
-  kind: service
   replicas: 1
   template:
     containers:
@@ -26,7 +25,7 @@ spec:
         volumes: [{ name: data, mountPath: /data }]
         user: "999:999"
         # Ready is who answers queries, not who has begun to start.
-        health: { exec: { command: [pg_isready, -q, -h, 127.0.0.1] }, every: 5s }
+        healthcheck: { exec: { command: [pg_isready, -q, -h, 127.0.0.1] }, interval: 5s }
         resources:
           requests: { cpu: 200m, memory: 128Mi, pids: 64 }
           limits: { memory: 512Mi, pids: 256 }
@@ -35,7 +34,7 @@ spec:
       backoff: 1s
     # A fast shutdown: PostgreSQL disconnects its clients and writes everything down.
     stopSignal: SIGINT
-    stopGrace: 30s
+    terminationGracePeriod: 30s
   migration:
     mode: auto
     # How long its clients may wait while it moves under load.

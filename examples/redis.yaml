@@ -8,7 +8,6 @@ metadata:
     app: redis
     tier: cache
 spec:
-  kind: service
   replicas: 1
   template:
     containers:
@@ -32,7 +31,7 @@ spec:
       mode: always
       backoff: 1s
     stopSignal: SIGTERM
-    stopGrace: 10s
+    terminationGracePeriod: 10s
   migration:
     mode: auto
     timeout: 1m

@@ -7,20 +7,19 @@ kind: Workload
 metadata:
   name: site
 spec:
-  kind: service
   replicas: 1
   template:
-    containers:
+    initContainers:
       - name: setup
-        init: true
         image: busybox:1
         command: [/bin/sh, -c, "echo 0 >/pages/index.html; echo the first page is there"]
         volumes: [{ name: pages, mountPath: /pages, size: 32Mi }]
+    containers:
       - name: nginx
         image: nginx:1
         ports: [{ port: 80 }]
         volumes: [{ name: pages, mountPath: /srv/www, size: 32Mi }]
-        health: { http: { port: 80, path: / }, every: 5s }
+        healthcheck: { http: { port: 80, path: / }, interval: 5s }
         resources: { limits: { memory: 128Mi } }
       - name: writer
         image: busybox:1
@@ -35,4 +34,4 @@ spec:
             done
         volumes: [{ name: pages, mountPath: /pages, size: 32Mi }]
         resources: { limits: { memory: 32Mi } }
-    stopGrace: 2s
+    terminationGracePeriod: 2s

@@ -9,6 +9,7 @@
 
 mod compose;
 mod health;
+mod hints;
 mod index;
 mod parse;
 mod problem;
@@ -84,7 +85,7 @@ impl Manifests {
     /// Adds the documents of a file, and returns what is wrong with them.
     fn add(&mut self, source: &Arc<Source>) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(problem)]) {
+        for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(vec![problem])]) {
             match document {
                 Ok(Parsed::Workload(document)) => {
                     problems.extend(check(&document));
@@ -94,7 +95,7 @@ impl Manifests {
                     problems.push(Problem::of(&source.name, &format!("{} was described already", secret.id)));
                 }
                 Ok(Parsed::Secret(secret)) => self.secrets.push(secret),
-                Err(problem) => problems.push(problem),
+                Err(found) => problems.extend(found),
             }
         }
         problems

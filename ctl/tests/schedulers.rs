@@ -20,7 +20,7 @@ kind: Workload
 metadata:
   name: NAME
 spec:
-  kind: service
+  type: service
   template:
     containers:
       - {name: main, image: redis:7}

@@ -4,7 +4,7 @@
 //! cluster come from the catalog; all others are asked of the node's own resolvers.
 //!
 //! ```text
-//! container --question--> answer: shop, shop-0, all.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
+//! container --question--> answer: shop, shop-0, tasks.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
 //!                            '--any other name--> forward: the servers in the node's /etc/resolv.conf
 //! ```
 
@@ -102,11 +102,11 @@ impl Names {
         tasks.any(|task| task.ip == client && task.network.egress == Egress::None)
     }
 
-    /// Answers from the `hosts` of the task that asks, if they have the name.
+    /// Answers from the `hostAliases` of the task that asks, if they have the name.
     fn ask_hosts(&self, client: IpAddr, name: &str, kind: RecordType) -> Option<Answer> {
         let assignment = self.node.assignment();
         let task = assignment.tasks.values().find(|task| task.ip == client)?;
-        let meaning = task.network.hosts.get(name.trim_end_matches('.'))?;
+        let meaning = task.network.host_aliases.get(name.trim_end_matches('.'))?;
         Some(answer_host(&self.catalog.known(), task.ip, meaning, kind))
     }
 

@@ -29,7 +29,7 @@ use agent_core::several::restarts_separately;
 use anyhow::Result;
 use container_image::Healthcheck;
 use dray_model::assignment::TaskAssignment;
-use dray_model::health::{Check, Health, Probe};
+use dray_model::health::{Check, Probe};
 use dray_model::ids::InstanceId;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,7 +121,7 @@ pub(crate) async fn admit_one(machine: &Machine, member: &Member, own: &TaskAssi
 
 /// Asks a container of a task that is starting until it is ready. Fails when its probe has failed too often.
 pub(crate) async fn until_ready(examiner: &Examiner, member: &Member, own: &TaskAssignment) -> Result<()> {
-    let probes = Probes { live: None, ..probes(&examiner.machine, own).await? };
+    let probes = Probes { live: None, readiness_only: false, ..probes(&examiner.machine, own).await? };
     let Some(probe) = &probes.ready else { return Ok(()) };
     let mut checkup = Checkup::begin(unix_ms());
     loop {
@@ -140,7 +140,7 @@ pub(crate) async fn until_ready(examiner: &Examiner, member: &Member, own: &Task
 
 /// The containers that are asked: all but the init containers.
 fn asked(id: &InstanceId, task: &TaskAssignment) -> impl Iterator<Item = (Member, TaskAssignment)> + use<> {
-    Member::all_of(id, task).into_iter().filter(|(_, own)| !own.template.container().init)
+    Member::all_of(id, task).into_iter().filter(|(_, own)| !own.template.container().is_init)
 }
 
 /// Keeps the checkup of one container. Returns what follows for its task.
@@ -152,16 +152,12 @@ fn note(machine: &Machine, member: &Member, record: &Record) -> Standing {
 /// The probes of a task: those of its manifest, or else that of its image.
 async fn probes(machine: &Machine, task: &TaskAssignment) -> Result<Probes> {
     let container = task.template.container();
-    let ready = match &container.health {
-        Some(Health::Off) => None,
-        Some(Health::Probe(probe)) => Some(probe.clone()),
-        None => {
-            let Some(image) = task.image.clone() else { return Ok(Probes::default()) };
-            let image = machine.blocking(move |machine| Ok(machine.images.image(&image.digest.parse()?)?));
-            image.await?.config.healthcheck.map(of_image)
-        }
-    };
-    Ok(Probes { ready, live: container.live.clone() })
+    let mut image_probe = None;
+    if let Some(image) = task.image.clone().filter(|_| container.healthcheck.is_none()) {
+        let image = machine.blocking(move |machine| Ok(machine.images.image(&image.digest.parse()?)?));
+        image_probe = image.await?.config.healthcheck.map(of_image);
+    }
+    Ok(Probes::of_container(container, image_probe))
 }
 
 /// An image's own check. What the image leaves out is as Docker has it, but a program has a minute to start: no author of an
@@ -170,10 +166,10 @@ fn of_image(check: Healthcheck) -> Probe {
     const DOCKERS: Duration = Duration::from_secs(30);
     Probe {
         check: Check::Exec { command: check.command },
-        every: check.interval.unwrap_or(DOCKERS).max(IMAGE_EVERY_MIN),
+        interval: check.interval.unwrap_or(DOCKERS).max(IMAGE_EVERY_MIN),
         timeout: check.timeout.unwrap_or(DOCKERS),
-        failures: check.retries.unwrap_or(Probe::FAILURES),
-        starting: check.start_period.unwrap_or(Probe::STARTING),
+        failure_threshold: check.retries.unwrap_or(Probe::DEFAULT_FAILURE_THRESHOLD),
+        start_period: check.start_period.unwrap_or(Probe::DEFAULT_START_PERIOD),
     }
 }
 
@@ -231,9 +227,9 @@ async fn examine_one(examiner: &Examiner, id: &Member, task: TaskAssignment) -> 
 /// the agent not all of them are asked at once.
 fn first_pause(id: &InstanceId, checkup: &Checkup, role: Role, probe: &Probe) -> Duration {
     match checkup.of(role).succeeded {
-        true => {
-            probe.every.mul_f64(f64::from(crc32fast::hash(id.to_string().as_bytes())) / f64::from(u32::MAX))
-        }
+        true => probe
+            .interval
+            .mul_f64(f64::from(crc32fast::hash(id.to_string().as_bytes())) / f64::from(u32::MAX)),
         false => Duration::ZERO,
     }
 }

@@ -64,7 +64,7 @@ impl Reach {
 
     /// Waits until the packet filter knows an instance. Without a packet filter only tasks run that anybody may reach.
     pub(crate) async fn guarded(&self, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
-        if !task.network.hosts.is_empty() {
+        if !task.network.host_aliases.is_empty() {
             self.introduced(&id.task).await;
         }
         let mut guarded = self.guarded.subscribe();
@@ -80,7 +80,7 @@ impl Reach {
         }
     }
 
-    /// Gives the nodes time to hear of a new task. A task with `hosts` may call other workloads as its first step: this node must know
+    /// Gives the nodes time to hear of a new task. A task with `hostAliases` may call other workloads as its first step: this node must know
     /// their names by then, and their nodes must let the task in.
     async fn introduced(&self, task: &TaskId) {
         let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);

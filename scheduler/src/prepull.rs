@@ -1,4 +1,4 @@
-//! Holds back a run of a cron job with `pullPolicy: always` until its images have been pulled again.
+//! Holds back a run of a cron job with `imagePullPolicy: always` until its images have been pulled again.
 //!
 //! The planner proposes a run that is due again and again, so nothing has to be remembered beyond the pull itself. The next
 //! leader simply pulls again.
@@ -41,7 +41,7 @@ impl Prepulls {
     pub(crate) fn admit(&mut self, state: &State, step: Step) -> Option<Step> {
         let Op::BeginRun { workload, due_ms } = &step.op else { return Some(step) };
         let containers = state.workload(workload)?.spec.template.containers.iter();
-        let always = containers.filter(|container| container.pull_policy == PullPolicy::Always);
+        let always = containers.filter(|container| container.image_pull_policy == PullPolicy::Always);
         let images: Vec<String> = always.map(|container| container.image.clone()).collect();
         if images.is_empty() {
             return Some(step);
@@ -68,7 +68,7 @@ async fn pull_all(pull: Pull, images: Vec<String>) -> Pulled {
         for image in images {
             pull(image.clone())
                 .await
-                .map_err(|why| format!("failed to pull {image} (`pullPolicy: always`): {why}"))?;
+                .map_err(|why| format!("failed to pull {image} (`imagePullPolicy: always`): {why}"))?;
         }
         Ok(())
     };

@@ -116,21 +116,15 @@ fn manifest(cx: &mut Context<'_>, group: &Group<'_>, main: &Service<'_>, groups:
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
     cx.report.keep(connected);
+    let mut containers = Vec::new();
     for service in group.containers() {
-        let mut container = cx.run(container::STEPS, service);
-        if group.is_awaited(service) {
-            container.set("awaited", service.node.with_plain(true));
-        }
-        if group.is_init(service) {
-            container.set("init", service.node.with_plain(true));
-            container.remove("health");
-        }
+        containers.push((service, cx.run(container::STEPS, service)));
         if let Some(pid) = service.node.find("pid") {
-            spec.set("template.shareProcesses", pid.with_plain(true));
+            spec.set("template.shareProcessNamespace", pid.with_plain(true));
         }
-        spec.push("template.containers", container);
         merge(manifest.slot_at("metadata.labels"), cx.run(&[deploy::labels], service));
     }
+    add_containers(&mut spec, group, containers);
     for extra in group.active().filter_map(|service| service.node.find("x-dray")) {
         merge(&mut spec, extra.clone());
     }
@@ -138,6 +132,21 @@ fn manifest(cx: &mut Context<'_>, group: &Group<'_>, main: &Service<'_>, groups:
     *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) = main.node.with_text(legal(&cx.merged.name));
     manifest.set("spec", spec);
     Manifest(manifest)
+}
+
+/// Adds a group's containers to its spec. The main container starts last, so it names the sidecars that anybody waits for.
+fn add_containers(spec: &mut Node, group: &Group<'_>, containers: Vec<(&Service<'_>, Node)>) {
+    let (init, mut others): (Vec<_>, Vec<_>) =
+        containers.into_iter().partition(|(service, _)| group.is_init(service));
+    for (_, mut container) in init {
+        container.remove("healthcheck");
+        spec.push("template.initContainers", container);
+    }
+    let awaited = others.iter().filter(|(service, _)| group.is_awaited(service));
+    for name in awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>() {
+        others[0].1.push("dependsOn", name);
+    }
+    others.into_iter().for_each(|(_, container)| spec.push("template.containers", container));
 }
 
 fn document(origin: &Node, kind: &str, name: &str) -> Node {

@@ -61,11 +61,12 @@ fn keys_become_fields_of_the_container() {
         ),
         (
             "volumes: [v:/v]\n    blkio_config: {device_write_bps: [{path: /dev/sda, rate: 12mb}], device_read_iops: [{path: /dev/sda, rate: 120}]}",
-            "/limits/io",
+            "/ioLimits",
             json!({"writeBps": "12Mi", "readIops": 120}),
         ),
-        ("healthcheck: {test: [NONE]}", "/health", json!("none")),
-        ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/health/every", json!("1m 30s")),
+        ("init: true", "/init", json!(true)),
+        ("healthcheck: {test: [NONE]}", "/healthcheck", json!("none")),
+        ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/healthcheck/interval", json!("1m 30s")),
         ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "p-a-c", "mode": "0444"}])),
         ("volumes: ['./key:/k']", "/files/0/secret", json!("p-a-k/file")),
         (

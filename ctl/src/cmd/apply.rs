@@ -194,12 +194,13 @@ async fn check(
 async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow::Result<()> {
     let mut done = Vec::new();
     for document in documents {
-        for (i, container) in document.manifest.spec.0.template.containers.iter().enumerate() {
-            let wanted @ (image, policy) = (&container.image, container.pull_policy);
+        let template = &document.manifest.spec.0.template;
+        for (i, container) in template.containers.iter().enumerate() {
+            let wanted @ (image, policy) = (&container.image, container.image_pull_policy);
             if done.contains(&wanted) {
                 continue;
             }
-            let field = format!("spec.template.containers[{i}].image");
+            let field = format!("{}.image", template.container_path(i));
             match super::image::ensure(client, image, policy, out).await {
                 Ok(()) => done.push(wanted),
                 Err(error) if matches!(error.downcast_ref(), Some(CallError::NoAnswer { .. })) => {

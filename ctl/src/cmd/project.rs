@@ -49,7 +49,7 @@ pub(super) async fn prepare(
                 // With the digest in the template, a new build replaces the tasks.
                 Some(image) => container.image = pinned(&image.reference, &image.digest),
                 // A rehearsal accepts a missing image only if it could be pulled.
-                None => container.pull_policy = PullPolicy::IfMissing,
+                None => container.image_pull_policy = PullPolicy::IfNotPresent,
             }
         }
     }

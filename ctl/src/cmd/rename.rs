@@ -109,7 +109,7 @@ async fn check_new(client: &Client, name: &str, mut spec: WorkloadSpec) -> anyho
     Ok(())
 }
 
-/// Refuses if a workload lets the old name connect, but not the new one. Warns of `hosts` that will lead nowhere.
+/// Refuses if a workload lets the old name connect, but not the new one. Warns of `hostAliases` that will lead nowhere.
 async fn check_mentions(client: &Client, old: &str, new: &str, out: &mut Out) -> anyhow::Result<()> {
     for object in object::list(client, Kind::Workload, "").await? {
         let Object::Workload(Workload { name, spec: Some(spec), .. }) = object else { continue };
@@ -117,8 +117,10 @@ async fn check_mentions(client: &Client, old: &str, new: &str, out: &mut Out) ->
         let is_old = |meant: &String| {
             meant == old || meant.parse().is_ok_and(|task: TaskId| task.workload.as_str() == old)
         };
-        if network.hosts.values().any(is_old) {
-            out.warning(format_args!("`hosts` of {name} names {old}; change that with `clusterctl edit`"));
+        if network.host_aliases.values().any(is_old) {
+            out.warning(format_args!(
+                "`hostAliases` of {name} names {old}; change that with `clusterctl edit`"
+            ));
         }
         let allowed = network.allow_from.unwrap_or_default();
         let allows = |wanted: &str| allowed.workloads.iter().any(|allowed| allowed == wanted);

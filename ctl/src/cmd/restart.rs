@@ -57,11 +57,12 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// Pulls those images of a workload that have `pullPolicy: always`.
+/// Pulls those images of a workload that have `imagePullPolicy: always`.
 async fn pull(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<()> {
     let Object::Workload(workload) = object::get(client, Kind::Workload, name).await? else { return Ok(()) };
     let template = workload.spec.and_then(|spec| spec.template).unwrap_or_default();
-    for container in template.containers.iter().filter(|c| c.pull_policy() == wire::PullPolicy::Always) {
+    for container in template.containers.iter().filter(|c| c.image_pull_policy() == wire::PullPolicy::Always)
+    {
         super::image::ensure(client, &container.image, PullPolicy::Always, out).await?;
     }
     Ok(())

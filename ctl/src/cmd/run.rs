@@ -259,14 +259,14 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         kind: WorkloadKind::Job.into(),
         replicas: 1,
         template: Some(template),
-        job: Some(wire::JobPolicy { keep_for_ms: Some(kept), ..Default::default() }),
+        job: Some(wire::JobPolicy { ttl_after_finished_ms: Some(kept), ..Default::default() }),
         ..Default::default()
     })
 }
 
 fn pull_policy(text: &str) -> Result<PullPolicy, &'static str> {
     match text {
-        "missing" | "ifMissing" => Ok(PullPolicy::IfMissing),
+        "missing" | "ifNotPresent" => Ok(PullPolicy::IfNotPresent),
         "always" => Ok(PullPolicy::Always),
         "never" => Ok(PullPolicy::Never),
         _ => Err("write missing, always or never"),

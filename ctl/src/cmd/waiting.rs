@@ -265,14 +265,14 @@ impl Wanted {
             return Some(format!("task/{id} can't be started: {message}"));
         }
         let policy = workload.spec.as_ref().and_then(|spec| spec.update).unwrap_or_default();
-        let deadline = match policy.deadline_ms {
-            0 => UpdatePolicy::default().deadline,
+        let deadline = match policy.progress_deadline_ms {
+            0 => UpdatePolicy::default().progress_deadline,
             deadline_ms => Duration::from_millis(deadline_ms),
         };
         (waited >= deadline).then(|| {
             let within = humantime::format_duration(deadline);
             format!(
-                "{}; it was to be ready within {within} (`update: {{ deadline: ... }}`)",
+                "{}; it was to be ready within {within} (`update: {{ progressDeadline: ... }}`)",
                 self.progress(seen)
             )
         })

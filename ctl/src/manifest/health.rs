@@ -1,4 +1,4 @@
-//! How manifests write probes: `health: { http: { port: 8080, path: /healthz }, every: 10s }`, or `health: none`.
+//! How manifests write probes: `healthcheck: { http: { port: 8080, path: /healthz }, interval: 10s }`, or `healthcheck: none`.
 
 use dray_model::duration;
 use dray_model::health::{Check, Health, Probe, Scheme};
@@ -14,7 +14,7 @@ const NONE: &str = "none";
 
 /// A probe as it is written. Exactly one of the first four fields is set.
 #[derive(Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Written {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     http: Option<Http>,
@@ -24,14 +24,14 @@ struct Written {
     exec: Option<Exec>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     grpc: Option<Grpc>,
-    #[serde(default = "every", with = "duration")]
-    every: Duration,
+    #[serde(default = "interval", with = "duration")]
+    interval: Duration,
     #[serde(default = "timeout", with = "duration")]
     timeout: Duration,
-    #[serde(default = "failures")]
-    failures: u32,
-    #[serde(default = "starting", with = "duration")]
-    starting: Duration,
+    #[serde(default = "failure_threshold")]
+    failure_threshold: u32,
+    #[serde(default = "start_period", with = "duration")]
+    start_period: Duration,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -66,20 +66,20 @@ struct Grpc {
     service: String,
 }
 
-fn every() -> Duration {
-    Probe::EVERY
+fn interval() -> Duration {
+    Probe::DEFAULT_INTERVAL
 }
 
 fn timeout() -> Duration {
-    Probe::TIMEOUT
+    Probe::DEFAULT_TIMEOUT
 }
 
-fn failures() -> u32 {
-    Probe::FAILURES
+fn failure_threshold() -> u32 {
+    Probe::DEFAULT_FAILURE_THRESHOLD
 }
 
-fn starting() -> Duration {
-    Probe::STARTING
+fn start_period() -> Duration {
+    Probe::DEFAULT_START_PERIOD
 }
 
 fn root() -> String {
@@ -89,7 +89,7 @@ fn root() -> String {
 impl Written {
     /// The probe; an error if it asks for nothing, or for several things.
     fn read<E: Error>(self) -> Result<Probe, E> {
-        let Written { http, tcp, exec, grpc, every, timeout, failures, starting } = self;
+        let Written { http, tcp, exec, grpc, interval, timeout, failure_threshold, start_period } = self;
         let http = http.map(|Http { port, path, scheme, headers }| {
             ("http", Check::Http { port, path, scheme, headers })
         });
@@ -98,7 +98,9 @@ impl Written {
         let grpc = grpc.map(|Grpc { port, service }| ("grpc", Check::Grpc { port, service }));
         let mut checks = [http, tcp, exec, grpc].into_iter().flatten();
         match (checks.next(), checks.next()) {
-            (Some((_, check)), None) => Ok(Probe { check, every, timeout, failures, starting }),
+            (Some((_, check)), None) => {
+                Ok(Probe { check, interval, timeout, failure_threshold, start_period })
+            }
             (Some((one, _)), Some((other, _))) => Err(E::custom(format!(
                 "has both {one} and {other}; a probe asks one question, so write one of them"
             ))),
@@ -107,8 +109,8 @@ impl Written {
     }
 
     fn of(probe: &Probe) -> Written {
-        let Probe { check, every, timeout, failures, starting } = probe.clone();
-        let times = Written { every, timeout, failures, starting, ..Written::default() };
+        let Probe { check, interval, timeout, failure_threshold, start_period } = probe.clone();
+        let times = Written { interval, timeout, failure_threshold, start_period, ..Written::default() };
         match check {
             Check::Http { port, path, scheme, headers } => {
                 Written { http: Some(Http { port, path, scheme, headers }), ..times }
@@ -120,8 +122,8 @@ impl Written {
     }
 }
 
-/// Reads and writes the field `live`.
-pub(super) mod live {
+/// Reads and writes `readinessProbe` and `livenessProbe`.
+pub(super) mod probe {
     use super::*;
 
     pub(in super::super) fn serialize<S: Serializer>(

@@ -84,6 +84,11 @@ impl Index {
         self.nodes.iter().rposition(|node| node.key == Some(place)).map(|i| self.path(i))
     }
 
+    /// The path and position of every mapping key.
+    pub(super) fn keys(&self) -> impl Iterator<Item = (String, Place)> {
+        self.nodes.iter().enumerate().filter_map(|(i, node)| Some((self.path(i), node.key?)))
+    }
+
     fn path(&self, mut at: usize) -> String {
         let mut path = String::new();
         while self.nodes[at].step != Step::Root {

@@ -5,7 +5,7 @@ use super::index::{self, Index};
 use super::problem::{Place, Problem};
 use super::source::Source;
 use super::types::{ManifestKind, Metadata};
-use super::{Document, Manifest, SecretDocument, Spec, secret, suggest};
+use super::{Document, Manifest, SecretDocument, Spec, hints, secret, suggest};
 use dray_model::secret::Kind;
 use dray_model::validate::Violation;
 use serde::Deserialize;
@@ -21,15 +21,15 @@ pub(super) enum Parsed {
 
 /// The documents of a file in their order, without empty ones. Fails if the file isn't
 /// YAML.
-pub(super) fn documents(source: &Arc<Source>) -> Result<Vec<Result<Parsed, Problem>>, Problem> {
+pub(super) fn documents(source: &Arc<Source>) -> Result<Vec<Result<Parsed, Vec<Problem>>>, Problem> {
     let indices = index::documents(source)?;
     Ok(indices.into_iter().filter(|index| !index.is_empty()).map(|index| document(source, index)).collect())
 }
 
-fn document(source: &Arc<Source>, index: Index) -> Result<Parsed, Problem> {
+fn document(source: &Arc<Source>, index: Index) -> Result<Parsed, Vec<Problem>> {
     // Blank lines in place of what precedes keep the line numbers right.
     let text = "\n".repeat(index.line - 1) + &source.text[index.bytes.clone()];
-    let explained = |error| explain(source, &index, &error);
+    let explained = |error| problems(source, &index, &error);
     // What is wrong with a document of no known kind is said as for a workload.
     let kind = match read::<Head>(&text).map(|head| head.kind) {
         Ok(ManifestKind::Secret) => Some(Kind::Secret),
@@ -40,15 +40,51 @@ fn document(source: &Arc<Source>, index: Index) -> Result<Parsed, Problem> {
         let checked = read::<secret::Written>(&text).map_err(explained)?.check(kind);
         let problem =
             |wrong: Violation| Problem::at(source, index.place(&wrong.field), &wrong.field, &wrong.problem);
-        return checked.map(Parsed::Secret).map_err(problem);
+        return checked.map(Parsed::Secret).map_err(|violation| vec![problem(violation)]);
     }
-    let Written { api_version, kind, metadata, spec, status } = read(&text).map_err(explained)?;
+    let Written { api_version, kind, metadata, mut spec, status } = read(&text).map_err(explained)?;
+    for container in spec.0.template.containers.iter_mut().filter(|container| container.name.is_empty()) {
+        container.name.clone_from(&metadata.name);
+    }
     let manifest = Manifest { api_version, kind, metadata, spec };
     Ok(Parsed::Workload(Box::new(Document { manifest, status, source: Arc::clone(source), index })))
 }
 
+/// Deserializes a document. Enum values may be written in any case: each one that serde rejects is respelled, and the
+/// document is read again.
 fn read<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
-    serde_saphyr::from_str_with_options(text, options())
+    let mut text = text.to_owned();
+    loop {
+        match serde_saphyr::from_str_with_options(&text, options()) {
+            Ok(value) => return Ok(value),
+            Err(error) => text = respelled(&text, innermost(&error)).ok_or(error)?,
+        }
+    }
+}
+
+/// The text with a rejected enum value in its canonical case. Positions in the text don't change.
+fn respelled(text: &str, error: &Error) -> Option<String> {
+    let Error::SerdeUnknownVariant { variant, expected, .. } = error else { return None };
+    let canonical = expected.iter().find(|name| name.eq_ignore_ascii_case(variant) && **name != variant)?;
+    let place = place_of(error)?;
+    let line: usize = text.split_inclusive('\n').take(place.line - 1).map(str::len).sum();
+    let (before, rest) = text.split_at(line + text[line..].char_indices().nth(place.column - 1)?.0);
+    let is_here = rest.trim_start_matches(['"', '\'']).starts_with(variant);
+    is_here.then(|| before.to_owned() + &rest.replacen(variant, canonical, 1))
+}
+
+fn place_of(error: &Error) -> Option<Place> {
+    let count = |number| usize::try_from(number).unwrap_or(1).max(1);
+    error.location().map(|location| Place { line: count(location.line()), column: count(location.column()) })
+}
+
+/// The parser stops at its first error. Adds every field that has a hint, so that one attempt shows them all.
+fn problems(source: &Source, index: &Index, error: &Error) -> Vec<Problem> {
+    let hinted = index.keys().filter_map(|(path, place)| {
+        Some(Problem::at(source, place, &path, &format!("unknown field; {}", hints::for_field(&path)?)))
+    });
+    let first = explain(source, index, error);
+    std::iter::once(first.clone()).chain(hinted.filter(|problem| *problem != first)).collect()
 }
 
 /// The field that says how to read the rest of a document.
@@ -102,15 +138,13 @@ fn options() -> serde_saphyr::Options {
 /// Turns a parser's error into a problem with a field, in words for people.
 fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
     let error = innermost(error);
-    let place = error.location().map_or(Place { line: index.line, column: 1 }, |location| Place {
-        line: usize::try_from(location.line()).unwrap_or(1).max(1),
-        column: usize::try_from(location.column()).unwrap_or(1).max(1),
-    });
+    let place = place_of(error).unwrap_or(Place { line: index.line, column: 1 });
     let value = || index.field_of_value(place).unwrap_or_default();
     let (field, problem) = match error {
         Error::SerdeUnknownField { field, expected, .. } => {
             let path = index.field_of_key(place).unwrap_or_else(|| field.clone());
-            (path, format!("unknown field; {}", meant(field, expected)))
+            let advice = hints::for_field(&path).map_or_else(|| meant(field, expected), String::from);
+            (path, format!("unknown field; {advice}"))
         }
         Error::SerdeMissingField { field, .. } => return missing(source, index, place, field),
         Error::DuplicateMappingKey { key, .. } => {
@@ -118,7 +152,9 @@ fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
             (index.field_of_key(place).unwrap_or(key), "is given twice".into())
         }
         Error::SerdeUnknownVariant { variant, expected, .. } => {
-            (value(), format!("{variant:?} is not known; {}", meant(variant, expected)))
+            let advice =
+                hints::for_value(&value(), variant).map_or_else(|| meant(variant, expected), String::from);
+            (value(), format!("unknown value {variant:?}; {advice}"))
         }
         Error::SerdeInvalidType { unexpected, expected, .. }
         | Error::SerdeInvalidValue { unexpected, expected, .. } => {
@@ -131,7 +167,11 @@ fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
         Error::Message { msg, .. } => (value(), msg.clone()),
         other => (value(), UserMessageFormatter.format_message(other).into_owned()),
     };
-    Problem::at(source, place, &field, &problem)
+    let is_wrong_type = matches!(error, Error::SerdeInvalidType { .. } | Error::Unexpected { .. });
+    match hints::example(&field).filter(|_| is_wrong_type) {
+        Some(example) => Problem::at(source, place, &field, &format!("{problem}; for example `{example}`")),
+        None => Problem::at(source, place, &field, &problem),
+    }
 }
 
 /// The problem that a required field is missing. Its place is the mapping that should
@@ -177,6 +217,6 @@ fn innermost(error: &Error) -> &Error {
 fn meant(written: &str, known: &[&str]) -> String {
     match suggest::nearest(written, known) {
         Some(name) => format!("did you mean {name:?}?"),
-        None => format!("known here: {}", known.join(", ")),
+        None => format!("expected one of: {}", known.join(", ")),
     }
 }

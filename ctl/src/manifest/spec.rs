@@ -64,11 +64,11 @@ list!(host_paths, spec::HostPath, "HostPath");
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "spec::WorkloadSpec", deny_unknown_fields, rename_all = "camelCase")]
 struct WorkloadSpec {
-    #[serde(with = "WorkloadKind")]
+    #[serde(rename = "type", default = "service", with = "WorkloadKind")]
     kind: spec::WorkloadKind,
     #[serde(default = "one")]
     replicas: u32,
-    #[serde(with = "Template")]
+    #[serde(with = "template")]
     template: spec::Template,
     #[serde(default, with = "MigrationPolicy")]
     migration: spec::MigrationPolicy,
@@ -78,8 +78,13 @@ struct WorkloadSpec {
     checkpoint: Option<spec::CheckpointPolicy>,
     #[serde(default, with = "UpdatePolicy")]
     update: update::UpdatePolicy,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    may_be_missing: Option<u32>,
+    #[serde(
+        rename = "disruptionBudget",
+        default,
+        with = "disruption_budget",
+        skip_serializing_if = "Option::is_none"
+    )]
+    max_unavailable: Option<u32>,
     #[serde(default, with = "job", skip_serializing_if = "Option::is_none")]
     job: Option<JobPolicy>,
     #[serde(default, with = "cron", skip_serializing_if = "Option::is_none")]
@@ -93,7 +98,7 @@ struct WorkloadSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     unready_fallback: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    hosts: BTreeMap<String, String>,
+    host_aliases: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
     priority: i32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -115,6 +120,10 @@ enum SessionAffinity {
     ClientIp,
 }
 
+fn service() -> spec::WorkloadKind {
+    spec::WorkloadKind::Service
+}
+
 fn one() -> u32 {
     1
 }
@@ -128,17 +137,103 @@ enum WorkloadKind {
     Cron,
 }
 
+mod disruption_budget {
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(deny_unknown_fields, rename_all = "camelCase")]
+    struct DisruptionBudget {
+        max_unavailable: u32,
+    }
+
+    pub(super) fn serialize<S: Serializer>(budget: &Option<u32>, to: S) -> Result<S::Ok, S::Error> {
+        budget.map(|max_unavailable| DisruptionBudget { max_unavailable }).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+        Ok(Option::<DisruptionBudget>::deserialize(from)?.map(|budget| budget.max_unavailable))
+    }
+}
+
+/// The model has one list of containers, with the init containers first. A manifest has two lists.
+mod template {
+    use super::*;
+
+    pub(super) fn serialize<S: Serializer>(template: &spec::Template, to: S) -> Result<S::Ok, S::Error> {
+        let spec::Template {
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        } = template.clone();
+        let (init_containers, containers) = containers.into_iter().partition(|container| container.is_init);
+        Template {
+            init_containers,
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        }
+        .serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<spec::Template, D::Error> {
+        let Template {
+            init_containers,
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        } = Template::deserialize(from)?;
+        let init =
+            init_containers.into_iter().map(|container| spec::Container { is_init: true, ..container });
+        let containers = init.chain(containers).collect();
+        Ok(spec::Template {
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        })
+    }
+}
+
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::Template", deny_unknown_fields, rename_all = "camelCase")]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Template {
+    #[serde(default, with = "containers", skip_serializing_if = "Vec::is_empty")]
+    init_containers: Vec<spec::Container>,
     #[serde(with = "containers")]
     containers: Vec<spec::Container>,
     #[serde(default, with = "RestartPolicy")]
     restart: spec::RestartPolicy,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stop_signal: Option<String>,
-    #[serde(default = "spec::Template::default_stop_grace", with = "duration")]
-    stop_grace: Duration,
+    #[serde(default = "spec::Template::default_termination_grace_period", with = "duration")]
+    termination_grace_period: Duration,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     node_selector: Labels,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -150,12 +245,14 @@ struct Template {
     #[serde(default, skip_serializing_if = "Counted::is_empty")]
     counted_resources: Counted,
     #[serde(default, skip_serializing_if = "is_default")]
-    share_processes: bool,
+    share_process_namespace: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "spec::Container", deny_unknown_fields, rename_all = "camelCase")]
 struct Container {
+    /// Empty until the parser fills in the workload's name.
+    #[serde(default)]
     name: String,
     image: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -177,25 +274,33 @@ struct Container {
     #[serde(default, with = "host_paths", skip_serializing_if = "Vec::is_empty")]
     host_paths: Vec<spec::HostPath>,
     #[serde(default, with = "health", skip_serializing_if = "Option::is_none")]
-    health: Option<Health>,
-    #[serde(default, with = "health::live", skip_serializing_if = "Option::is_none")]
-    live: Option<Probe>,
+    healthcheck: Option<Health>,
+    #[serde(default, with = "health::probe", skip_serializing_if = "Option::is_none")]
+    readiness_probe: Option<Probe>,
+    #[serde(default, with = "health::probe", skip_serializing_if = "Option::is_none")]
+    liveness_probe: Option<Probe>,
+    #[serde(skip)]
+    is_init: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     init: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    awaited: bool,
+    depends_on: Vec<String>,
     #[serde(default, with = "PullPolicy", skip_serializing_if = "is_default")]
-    pull_policy: image::PullPolicy,
+    image_pull_policy: image::PullPolicy,
     #[serde(default, skip_serializing_if = "is_default")]
     stdin: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     tty: bool,
-    #[serde(default, with = "Limits", skip_serializing_if = "is_default")]
-    limits: sandbox::Limits,
+    #[serde(default, skip_serializing_if = "is_default")]
+    ulimits: sandbox::Ulimits,
+    #[serde(default, skip_serializing_if = "is_default")]
+    shm_size: Option<MemoryBytes>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    io_limits: sandbox::IoLimits,
     #[serde(default, with = "tmpfs", skip_serializing_if = "is_default")]
     tmpfs: Vec<sandbox::Tmpfs>,
-    #[serde(default, with = "Security", skip_serializing_if = "is_default")]
-    security: sandbox::Security,
+    #[serde(default, with = "SecurityContext", skip_serializing_if = "is_default")]
+    security_context: sandbox::SecurityContext,
     #[serde(default, with = "files", skip_serializing_if = "is_default")]
     files: Vec<secret::File>,
 }
@@ -207,10 +312,10 @@ struct VolumeMount {
     mount_path: String,
     #[serde(default = "spec::VolumeMount::default_size")]
     size: MemoryBytes,
-    #[serde(default = "spec::VolumeMount::default_copies")]
-    copies: u32,
-    #[serde(default = "spec::VolumeMount::default_copy_every", with = "duration")]
-    copy_every: Duration,
+    #[serde(default = "spec::VolumeMount::default_replicas")]
+    replicas: u32,
+    #[serde(default = "spec::VolumeMount::default_replication_interval", with = "duration")]
+    replication_interval: Duration,
     #[serde(default, with = "job_policy::optional", skip_serializing_if = "Option::is_none")]
     max_lag: Option<Duration>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -233,20 +338,9 @@ struct HostPath {
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "image::PullPolicy", rename_all = "camelCase")]
 enum PullPolicy {
-    IfMissing,
+    IfNotPresent,
     Always,
     Never,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "sandbox::Limits", deny_unknown_fields, rename_all = "camelCase")]
-struct Limits {
-    #[serde(default, skip_serializing_if = "is_default")]
-    open_files: Option<u64>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    shared_memory: Option<MemoryBytes>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    io: sandbox::IoLimits,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -258,16 +352,14 @@ struct Tmpfs {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "sandbox::Security", deny_unknown_fields, rename_all = "camelCase")]
-struct Security {
+#[serde(remote = "sandbox::SecurityContext", deny_unknown_fields, rename_all = "camelCase")]
+struct SecurityContext {
     #[serde(default, skip_serializing_if = "is_default")]
     no_new_privileges: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    read_only_root: bool,
+    read_only_root_filesystem: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    add_capabilities: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    drop_capabilities: Vec<String>,
+    capabilities: sandbox::Capabilities,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -387,7 +479,7 @@ enum OnTimeout {
 #[serde(remote = "spec::CheckpointPolicy", deny_unknown_fields)]
 struct CheckpointPolicy {
     #[serde(with = "duration")]
-    every: Duration,
+    interval: Duration,
     #[serde(default = "spec::CheckpointPolicy::default_keep")]
     keep: u32,
 }
@@ -429,9 +521,9 @@ struct Job {
     completions: u32,
     parallelism: u32,
     #[serde(with = "job_policy::optional", skip_serializing_if = "Option::is_none")]
-    deadline: Option<Duration>,
+    active_deadline: Option<Duration>,
     #[serde(with = "job_policy::optional", skip_serializing_if = "Option::is_none")]
-    keep_for: Option<Duration>,
+    ttl_after_finished: Option<Duration>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -440,18 +532,18 @@ struct Cron {
     schedule: String,
     #[serde(default = "CronPolicy::default_time_zone")]
     time_zone: String,
-    #[serde(default, with = "IfRunning")]
-    if_running: job_policy::IfRunning,
-    #[serde(default = "CronPolicy::default_start_within", with = "duration")]
-    start_within: Duration,
+    #[serde(default, with = "ConcurrencyPolicy")]
+    concurrency_policy: job_policy::ConcurrencyPolicy,
+    #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
+    starting_deadline: Duration,
     #[serde(default)]
     suspended: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "job_policy::IfRunning", rename_all = "lowercase")]
-enum IfRunning {
-    Skip,
+#[serde(remote = "job_policy::ConcurrencyPolicy", rename_all = "lowercase")]
+enum ConcurrencyPolicy {
+    Forbid,
     Replace,
 }
 
@@ -465,11 +557,11 @@ enum IfRunning {
 struct UpdatePolicy {
     #[serde(with = "Order")]
     order: update::Order,
-    at_once: u32,
+    parallelism: u32,
     #[serde(with = "duration")]
     min_ready: Duration,
     #[serde(with = "duration")]
-    deadline: Duration,
+    progress_deadline: Duration,
     #[serde(with = "OnFailure")]
     on_failure: update::OnFailure,
 }
@@ -503,28 +595,24 @@ mod tests {
     use dray_model::health::{Check, Scheme};
 
     fn job() -> JobPolicy {
-        let (deadline, keep_for) = (Some(Duration::from_secs(3600)), Some(Duration::from_secs(60)));
-        JobPolicy { completions: 5, parallelism: 2, deadline, keep_for }
+        let (active_deadline, ttl_after_finished) =
+            (Some(Duration::from_secs(3600)), Some(Duration::from_secs(60)));
+        JobPolicy { completions: 5, parallelism: 2, active_deadline, ttl_after_finished }
     }
 
     fn cron() -> CronPolicy {
         CronPolicy {
             schedule: "30 3 * * *".into(),
             time_zone: "Europe/Berlin".into(),
-            if_running: job_policy::IfRunning::Replace,
-            start_within: Duration::from_secs(60),
+            concurrency_policy: job_policy::ConcurrencyPolicy::Replace,
+            starting_deadline: Duration::from_secs(60),
             suspended: true,
         }
     }
 
-    fn security() -> sandbox::Security {
-        let (add_capabilities, drop_capabilities) = (vec!["CHOWN".into()], vec!["ALL".into()]);
-        sandbox::Security {
-            no_new_privileges: true,
-            read_only_root: true,
-            add_capabilities,
-            drop_capabilities,
-        }
+    fn security() -> sandbox::SecurityContext {
+        let capabilities = sandbox::Capabilities { add: vec!["CHOWN".into()], drop: vec!["ALL".into()] };
+        sandbox::SecurityContext { no_new_privileges: true, read_only_root_filesystem: true, capabilities }
     }
 
     fn file() -> secret::File {
@@ -552,14 +640,17 @@ mod tests {
                     source: Some(secret::Source::new(secret::Kind::Secret, "a/b")),
                 },
             ],
+            is_init: true,
             init: true,
-            awaited: true,
+            depends_on: vec!["proxy".into()],
             stdin: true,
             tty: true,
-            pull_policy: image::PullPolicy::Always,
-            limits: limits(),
+            image_pull_policy: image::PullPolicy::Always,
+            ulimits: sandbox::Ulimits { nofile: Some(99) },
+            shm_size: Some(MemoryBytes(1 << 30)),
+            io_limits: io_limits(),
             tmpfs: vec![sandbox::Tmpfs { mount_path: "/run".into(), size: Some(MemoryBytes(1 << 20)) }],
-            security: security(),
+            security_context: security(),
             files: vec![file()],
             ports: vec![spec::Port {
                 name: "dns".into(),
@@ -574,10 +665,10 @@ mod tests {
                 name: "data".into(),
                 mount_path: "/data".into(),
                 size: MemoryBytes(1 << 30),
-                copies: 2,
+                replicas: 2,
                 from_image: true,
                 read_only: true,
-                copy_every: Duration::from_secs(10),
+                replication_interval: Duration::from_secs(10),
                 max_lag: Some(Duration::from_secs(120)),
                 reserve: Some(MemoryBytes(16 << 20)),
             }],
@@ -586,41 +677,34 @@ mod tests {
                 mount_path: "/photos".into(),
                 read_only: true,
             }],
-            health: Some(Health::Probe(Probe {
-                every: Duration::from_secs(5),
-                timeout: Duration::from_secs(1),
-                failures: 5,
-                starting: Duration::ZERO,
-                ..Probe::new(Check::Http {
-                    port: 80,
-                    path: "/healthz".into(),
-                    scheme: Scheme::Https,
-                    headers: [("Host".into(), "shop".into())].into(),
-                })
-            })),
-            live: Some(Probe::new(Check::Exec { command: vec!["true".into()] })),
+            healthcheck: Some(healthcheck()),
+            readiness_probe: Some(Probe::new(Check::Tcp { port: 80 })),
+            liveness_probe: Some(Probe::new(Check::Exec { command: vec!["true".into()] })),
         }
     }
 
-    fn limits() -> sandbox::Limits {
-        sandbox::Limits {
-            open_files: Some(99),
-            shared_memory: Some(MemoryBytes(1 << 30)),
-            io: sandbox::IoLimits {
-                write_bps: Some(MemoryBytes(1 << 20)),
-                read_iops: Some(50),
-                ..Default::default()
-            },
-        }
+    fn io_limits() -> sandbox::IoLimits {
+        sandbox::IoLimits { write_bps: Some(MemoryBytes(1 << 20)), read_iops: Some(50), ..Default::default() }
+    }
+
+    fn healthcheck() -> Health {
+        let headers = [("Host".into(), "shop".into())].into();
+        Health::Probe(Probe {
+            interval: Duration::from_secs(5),
+            timeout: Duration::from_secs(1),
+            failure_threshold: 5,
+            start_period: Duration::ZERO,
+            ..Probe::new(Check::Http { port: 80, path: "/healthz".into(), scheme: Scheme::Https, headers })
+        })
     }
 
     /// A spec with every field, none of which has its default value.
     fn full() -> spec::WorkloadSpec {
         spec::WorkloadSpec {
-            kind: spec::WorkloadKind::Service,
+            kind: spec::WorkloadKind::Cron,
             replicas: 2,
             template: spec::Template {
-                containers: vec![container()],
+                containers: vec![container(), spec::Container { is_init: false, ..container() }],
                 restart: spec::RestartPolicy {
                     mode: spec::RestartMode::OnFailure,
                     backoff: Duration::from_millis(1500),
@@ -628,9 +712,9 @@ mod tests {
                     retries: Some(5),
                 },
                 stop_signal: Some("INT".into()),
-                stop_grace: Duration::from_secs(5),
+                termination_grace_period: Duration::from_secs(5),
                 node_selector: Labels::from([("zone".into(), "a".into())]),
-                share_processes: true,
+                share_process_namespace: true,
                 affinity: serde_saphyr::from_str(
                     "{nodes: [{prefer: 'a in (b,c)'}], with: [a], awayFrom: [b]}",
                 )
@@ -649,8 +733,8 @@ mod tests {
                 automatic: false,
             },
             on_node_loss: Some(spec::NodeLossPolicy::Restore),
-            checkpoint: Some(spec::CheckpointPolicy { every: Duration::from_secs(600), keep: 5 }),
-            may_be_missing: Some(1),
+            checkpoint: Some(spec::CheckpointPolicy { interval: Duration::from_secs(600), keep: 5 }),
+            max_unavailable: Some(1),
             job: Some(job()),
             cron: Some(cron()),
             allow_from: Some(["web".parse().unwrap(), "node".parse().unwrap()].into()),
@@ -662,12 +746,12 @@ mod tests {
                 "{minReplicas: 2, maxReplicas: 3, targetCpu: 1, scaleDownDelay: 0s}",
             )
             .unwrap(),
-            hosts: [("db".into(), "shop-db".into())].into(),
+            host_aliases: [("db".into(), "shop-db".into())].into(),
             update: update::UpdatePolicy {
                 order: update::Order::StartFirst,
-                at_once: 2,
+                parallelism: 2,
                 min_ready: Duration::ZERO,
-                deadline: Duration::from_secs(90),
+                progress_deadline: Duration::from_secs(90),
                 on_failure: update::OnFailure::Pause,
             },
         }

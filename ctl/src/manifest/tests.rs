@@ -10,7 +10,7 @@ kind: Workload
 metadata:
   name: redis
 spec:
-  kind: service
+  type: service
   replicas: 1
   template:
     containers:
@@ -61,7 +61,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "    containers:",
         "    volumes: []\n    containers:",
-        "9:5: spec.template.volumes: unknown field; known here: containers, restart, stopSignal, stopGrace, nodeSelector, affinity, topologySpread, tolerations, countedResources, shareProcesses",
+        "9:5: spec.template.volumes: unknown field; declare each volume in the container that mounts it: `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`",
     ),
     (
         "{cpu: 500m, memory: 64Mi}",
@@ -80,24 +80,20 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("  replicas: 1", "  replicas: # none", "7:11: spec.replicas: has no value"),
     ("  name: redis", "  name:", "4:7: metadata.name: has no value; write \"\" for an empty text"),
     (
-        "  kind: service",
-        "  kind: servce",
-        "6:9: spec.kind: \"servce\" is not known; did you mean \"service\"?",
+        "  type: service",
+        "  type: servce",
+        "6:9: spec.type: unknown value \"servce\"; did you mean \"service\"?",
     ),
-    (
-        "kind: Workload",
-        "kind: Deployment",
-        "2:7: kind: \"Deployment\" is not known; known here: Workload, Secret, Config",
-    ),
+    ("kind: Workload", "kind: Deployment", "2:7: kind: unknown value \"Deployment\"; use `kind: Workload`"),
     (
         "  template:",
         "  migration: {mode: lazy}\n  template:",
-        "8:21: spec.migration.mode: \"lazy\" is not known; known here: auto, precopy, stopcopy, postcopy, never",
+        "8:21: spec.migration.mode: unknown value \"lazy\"; expected one of: auto, precopy, stopcopy, postcopy, never",
     ),
     (
         "      - name: main",
         "      - name: main\n        command: redis-server",
-        "11:18: spec.template.containers[0].command: expected a list: one `- item` per line, or [item, item]",
+        "11:18: spec.template.containers[0].command: expected a list: one `- item` per line, or [item, item]; for example `command: [sh, -c, 'echo hello']`",
     ),
     (
         "      - name: main",
@@ -107,38 +103,38 @@ const REFUSED: &[(&str, &str, &str)] = &[
     // Probes.
     (
         "      - name: main",
-        "      - name: main\n        health: {htp: {port: 80}}",
-        "11:18: spec.template.containers[0].health.htp: unknown field; did you mean \"http\"?",
+        "      - name: main\n        healthcheck: {htp: {port: 80}}",
+        "11:23: spec.template.containers[0].healthcheck.htp: unknown field; did you mean \"http\"?",
     ),
     (
         "      - name: main",
-        "      - name: main\n        health: {http: {port: 80, pth: /}}",
-        "11:35: spec.template.containers[0].health.http.pth: unknown field; did you mean \"path\"?",
+        "      - name: main\n        healthcheck: {http: {port: 80, pth: /}}",
+        "11:40: spec.template.containers[0].healthcheck.http.pth: unknown field; did you mean \"path\"?",
     ),
     (
         "      - name: main",
-        "      - name: main\n        health: {tcp: {port: 70000}}",
-        "11:30: spec.template.containers[0].health.tcp.port: expected a whole number from 0 to 65535",
+        "      - name: main\n        healthcheck: {tcp: {port: 70000}}",
+        "11:35: spec.template.containers[0].healthcheck.tcp.port: expected a whole number from 0 to 65535",
     ),
     (
         "      - name: main",
-        "      - name: main\n        health: {tcp: {port: 80}, http: {port: 80}}",
-        "11:17: spec.template.containers[0].health: has both http and tcp; a probe asks one question, so write one of them",
+        "      - name: main\n        healthcheck: {tcp: {port: 80}, http: {port: 80}}",
+        "11:22: spec.template.containers[0].healthcheck: has both http and tcp; a probe asks one question, so write one of them",
     ),
     (
         "      - name: main",
-        "      - name: main\n        live: {every: 5s}",
-        "11:15: spec.template.containers[0].live: asks for nothing; write one of http, tcp, exec, grpc",
+        "      - name: main\n        livenessProbe: {interval: 5s}",
+        "11:24: spec.template.containers[0].livenessProbe: asks for nothing; write one of http, tcp, exec, grpc",
     ),
     (
         "      - name: main",
-        "      - name: main\n        health: nope",
-        "11:17: spec.template.containers[0].health: \"nope\" is not a probe such as {tcp: {port: 8080}}, or none",
+        "      - name: main\n        healthcheck: nope",
+        "11:22: spec.template.containers[0].healthcheck: \"nope\" is not a probe such as {tcp: {port: 8080}}, or none",
     ),
     (
         "      - name: main",
-        "      - name: main\n        health: {tcp: {port: 80}, timeout: 1m}",
-        "11:35: spec.template.containers[0].health.timeout: 1m is longer than every (10s)",
+        "      - name: main\n        healthcheck: {tcp: {port: 80}, timeout: 1m}",
+        "11:40: spec.template.containers[0].healthcheck.timeout: 1m is longer than the interval (10s)",
     ),
     // Wrong meanings.
     ("apiVersion: dray/v1", "apiVersion: v1", "1:1: apiVersion: \"v1\": write dray/v1"),
@@ -191,6 +187,60 @@ fn each_problem_has_file_line_column_and_field() {
         let problem = load_text(&GOOD.replace(line, with)).expect_err(expected);
         assert_eq!(problem.lines().next(), Some(format!("a.yaml:{expected}").as_str()), "\n{problem}");
     }
+}
+
+#[test]
+fn enum_values_are_case_insensitive() {
+    let with = |values: &str| {
+        load_text(&GOOD.replace("        resources:", &format!("{values}\n        resources:")))
+    };
+    let canonical =
+        with("        imagePullPolicy: ifNotPresent\n        ports: [{name: a, port: 1, protocol: udp}]");
+    let kubernetes =
+        with("        imagePullPolicy: 'IfNotPresent'\n        ports: [{name: a, port: 1, protocol: UDP}]");
+    assert_eq!(kubernetes.unwrap()[0].manifest, canonical.unwrap()[0].manifest);
+}
+
+#[test]
+fn one_attempt_names_every_kubernetes_and_compose_field() {
+    let problems = load_text(
+        "apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  strategy: {type: RollingUpdate}
+  template:
+    spec:
+      containers:
+        - image: nginx
+          environment: {A: b}
+          ports: [{containerPort: 80}]
+          volumeMounts: [{name: data, mountPath: /data}]
+          readinessProbe: {httpGet: {port: 80}, periodSeconds: 5}
+",
+    )
+    .unwrap_err();
+    for advice in [
+        "`kind: Workload`",
+        "`update:",
+        "directly under `template`",
+        "`env:",
+        "`port`",
+        "`volumes:",
+        "`http`",
+        "`interval: 10s`",
+    ] {
+        assert!(problems.contains(advice), "no {advice} in\n{problems}");
+    }
+}
+
+#[test]
+fn problems_in_init_containers_have_their_own_path() {
+    let text =
+        GOOD.replace("    containers:", "    initContainers: [{name: setup, image: ''}]\n    containers:");
+    let problems = load_text(&text.replace("redis:7", "''")).unwrap_err();
+    assert!(problems.contains("9:36: spec.template.initContainers[0].image"), "{problems}");
+    assert!(problems.contains("12:9: spec.template.containers[0].image"), "{problems}");
 }
 
 #[test]
@@ -348,9 +398,14 @@ fn the_page_about_manifests_has_every_field() {
     let manifests = crate::cmd::explain::manifest().split("\n---\n");
     let manifests: Vec<serde_json::Value> =
         manifests.map(|manifest| serde_saphyr::from_str(manifest).unwrap()).collect();
+    // These have the same fields as `containers` and `healthcheck`.
+    let is_repeat = |place: &str| ["/initContainers/", "Probe"].iter().any(|name| place.contains(name));
     for (page, place) in
         manifests.iter().flat_map(|page| mappings(page, "").into_iter().map(move |place| (page, place)))
     {
+        if is_repeat(&place) {
+            continue;
+        }
         // The items of a list show their fields together: a variable has a value, a secret or a config.
         let list = place.rsplit_once('/').and_then(|(parent, _)| page.pointer(parent)?.as_array());
         let all = manifests.iter().filter_map(|page| page.pointer(&place)).chain(list.into_iter().flatten());
@@ -388,8 +443,8 @@ fn the_page_about_manifests_shows_the_defaults() {
         }
     }
     let shown = load_text(crate::cmd::explain::manifest()).unwrap().remove(0).manifest;
-    let small = "{apiVersion: dray/v1, kind: Workload, metadata: {name: redis}, spec: {kind: service, template: \
-        {containers: [{name: main, image: 'redis:7'}]}}}";
+    let small = "{apiVersion: dray/v1, kind: Workload, metadata: {name: redis}, spec: {template: \
+        {containers: [{image: 'redis:7'}]}}}";
     let small = load_text(small).unwrap().remove(0).manifest;
     check(&serde_json::to_value(small).unwrap(), &serde_json::to_value(shown).unwrap(), "");
 }

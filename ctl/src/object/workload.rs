@@ -62,7 +62,7 @@ impl ApiObject for wire::Workload {
     fn cells(&self, now_ms: u64) -> Cells {
         let spec = self.spec.clone().unwrap_or_default();
         let containers = spec.template.iter().flat_map(|template| &template.containers);
-        let lasting = || containers.clone().filter(|container| !container.init);
+        let lasting = || containers.clone().filter(|container| !container.is_init);
         let sum = |of: fn(wire::Quantities) -> Option<u64>| {
             lasting().map(requested).filter_map(of).reduce(u64::saturating_add)
         };

@@ -57,7 +57,6 @@ fn telltale(logs: Seen<wire::LogsRequest>) -> Script {
 
 fn workload() -> wire::Workload {
     let manifest = serde_json::json!({
-        "kind": "service",
         "replicas": 1,
         "template": { "containers": [{
             "name": "main",

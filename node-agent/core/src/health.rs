@@ -12,8 +12,9 @@
 use crate::observed::{Instance, Observed, Pause, Stage};
 use dray_model::Desired;
 use dray_model::assignment::Assignment;
-use dray_model::health::Probe;
+use dray_model::health::{Health, Probe};
 use dray_model::ids::InstanceId;
+use dray_model::spec::Container;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -63,8 +64,25 @@ pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
 pub struct Probes {
     /// Whether it can serve.
     pub ready: Option<Probe>,
-    /// Whether it has to be started anew. `None`: `ready` says that, too.
+    /// The liveness probe. Without one, `ready` also decides about restarts, unless `readiness_only` is set.
     pub live: Option<Probe>,
+    /// Whether failures of `ready` never restart the container.
+    pub readiness_only: bool,
+}
+
+impl Probes {
+    /// The probes of a container whose image has this HEALTHCHECK.
+    pub fn of_container(container: &Container, image: Option<Probe>) -> Probes {
+        let own = container.healthcheck.as_ref().map(|health| match health {
+            Health::Off => None,
+            Health::Probe(probe) => Some(probe.clone()),
+        });
+        let live = container.liveness_probe.clone();
+        match container.readiness_probe.clone() {
+            None => Probes { ready: own.unwrap_or(image), live, readiness_only: false },
+            ready @ Some(_) => Probes { ready, live: live.or(own.flatten()), readiness_only: true },
+        }
+    }
 }
 
 /// Which of a container's probes.
@@ -181,7 +199,7 @@ impl Checkup {
 
     /// Takes in the answer to a probe.
     pub fn hear(&mut self, role: Role, probe: &Probe, answer: Result<(), Failure>, now_ms: u64) {
-        let starts = self.ran(now_ms) < probe.starting;
+        let starts = self.ran(now_ms) < probe.start_period;
         let count = match role {
             Role::Ready => &mut self.ready,
             Role::Live => &mut self.live,
@@ -201,13 +219,14 @@ impl Checkup {
 
     /// What follows for the container.
     pub fn standing(&self, probes: &Probes) -> Standing {
-        let role = if probes.live.is_some() { Role::Live } else { Role::Ready };
-        if let Some(probe) = probes.of(role).filter(|probe| self.of(role).failures >= probe.failures) {
-            let why = format!("{}, {} times in a row", self.why(role), probe.failures);
+        let role = if probes.live.is_some() || probes.readiness_only { Role::Live } else { Role::Ready };
+        if let Some(probe) = probes.of(role).filter(|probe| self.of(role).failures >= probe.failure_threshold)
+        {
+            let why = format!("{}, {} times in a row", self.why(role), probe.failure_threshold);
             return Standing::Ill { why };
         }
         match &probes.ready {
-            Some(probe) if !self.ready.succeeded || self.ready.failures >= probe.failures => {
+            Some(probe) if !self.ready.succeeded || self.ready.failures >= probe.failure_threshold => {
                 Standing::Unready { why: self.why(Role::Ready) }
             }
             Some(_) | None => Standing::Ready,
@@ -230,10 +249,10 @@ impl Checkup {
     /// soon after it can serve.
     pub fn pause(&self, role: Role, probe: &Probe, now_ms: u64) -> Duration {
         let ran = self.ran(now_ms);
-        if self.of(role).succeeded || ran >= probe.starting {
-            return probe.every;
+        if self.of(role).succeeded || ran >= probe.start_period {
+            return probe.interval;
         }
-        (ran / 4).max(FIRST_PAUSE).min(probe.every)
+        (ran / 4).max(FIRST_PAUSE).min(probe.interval)
     }
 
     /// How long the container has run.
@@ -265,12 +284,12 @@ mod tests {
 
     fn probe(starting_s: u64) -> Option<Probe> {
         let probe = Probe::new(Check::Tcp { port: 80 });
-        Some(Probe { starting: Duration::from_secs(starting_s), ..probe })
+        Some(Probe { start_period: Duration::from_secs(starting_s), ..probe })
     }
 
     #[test]
     fn one_probe_says_whether_a_container_can_serve_and_whether_it_is_started_anew() {
-        let probes = Probes { ready: probe(60), live: None };
+        let probes = Probes { ready: probe(60), live: None, readiness_only: false };
         for (answers, expected) in [
             (".", "r"),
             ("xx.", "uur"),
@@ -281,20 +300,20 @@ mod tests {
         ] {
             check(&probes, Role::Ready, answers, expected);
         }
-        check(&Probes { ready: probe(0), live: None }, Role::Ready, "xxx", "uui");
+        check(&Probes { ready: probe(0), live: None, readiness_only: false }, Role::Ready, "xxx", "uui");
     }
 
     #[test]
     fn with_a_second_probe_only_that_one_has_a_container_started_anew() {
-        let probes = Probes { ready: probe(0), live: probe(0) };
+        let probes = Probes { ready: probe(0), live: probe(0), readiness_only: false };
         check(&probes, Role::Ready, "xxxxx.xxx", "uuuuurrru");
         check(&probes, Role::Live, "xxx", "uui");
-        check(&Probes { ready: None, live: probe(0) }, Role::Live, "xxx", "rri");
+        check(&Probes { ready: None, live: probe(0), readiness_only: false }, Role::Live, "xxx", "rri");
     }
 
     #[test]
     fn a_reason_names_the_probe_and_is_no_news_if_only_the_output_differs() {
-        let probes = Probes { ready: probe(0), live: None };
+        let probes = Probes { ready: probe(0), live: None, readiness_only: false };
         let probe = probes.ready.clone().unwrap();
         let mut checkup = Checkup::begin(0);
         assert_eq!(checkup.standing(&probes).why_not(), Some("readiness: no answer yet"));
@@ -317,5 +336,15 @@ mod tests {
         );
         checkup.hear(Role::Ready, &probe, Ok(()), 1_200);
         assert_eq!(pause(&checkup, 1_200), 10_000);
+    }
+
+    #[test]
+    fn readiness_probe_never_restarts() {
+        let mut container: Container = serde_json::from_str(r#"{"name": "a", "image": "a"}"#).unwrap();
+        check(&Probes::of_container(&container, probe(0)), Role::Ready, "xxx", "uui");
+        container.readiness_probe = probe(0);
+        check(&Probes::of_container(&container, probe(0)), Role::Ready, "xxxx", "uuuu");
+        container.healthcheck = probe(0).map(Health::Probe);
+        check(&Probes::of_container(&container, None), Role::Live, "xxx", "uui");
     }
 }

@@ -383,14 +383,15 @@ fn start_again(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
 }
 
 fn stop(task: &TaskAssignment) -> Action {
-    Action::Stop { signal: task.template.stop_signal.clone(), grace: task.template.stop_grace }
+    Action::Stop { signal: task.template.stop_signal.clone(), grace: task.template.termination_grace_period }
 }
 
 fn end(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     match have.stage {
         // It can't be asked to end, but it has its grace.
         Stage::Silent => {
-            let grace_ms = u64::try_from(task.template.stop_grace.as_millis()).unwrap_or(u64::MAX);
+            let grace_ms =
+                u64::try_from(task.template.termination_grace_period.as_millis()).unwrap_or(u64::MAX);
             let at_ms = have.since_ms.saturating_add(grace_ms);
             if now_ms >= at_ms { act(Action::Remove) } else { Next::At(at_ms) }
         }

@@ -82,7 +82,9 @@ pub fn restarts_separately(policy: &RestartPolicy) -> bool {
 /// Whether the sidecars keep running after this exit of the main container. A shared PID namespace ends with its first process.
 pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) -> bool {
     let policy = &template.restart;
-    !template.share_processes && restarts_separately(policy) && is_restarted(policy, exit, failed_probe)
+    !template.share_process_namespace
+        && restarts_separately(policy)
+        && is_restarted(policy, exit, failed_probe)
 }
 
 /// Decides what becomes of a sidecar that has exited. `None`: its exit ends the task.

@@ -148,10 +148,18 @@ impl Default for LogLimits {
 pub struct SeedFile {
     /// Absolute path as the container sees it; missing directories are made.
     pub path: PathBuf,
-    /// The whole content.
-    pub content: String,
-    /// Permission bits, for example `0o644`.
-    pub mode: u32,
+    /// The file's content.
+    pub content: SeedContent,
+}
+
+/// The content of a [`SeedFile`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SeedContent {
+    /// Text that every user may read.
+    Text(String),
+    /// A copy of this executable of the node. Unlike a bind mount, the copy migrates with the container.
+    Executable(PathBuf),
 }
 
 /// What a container is to the other containers of its task.

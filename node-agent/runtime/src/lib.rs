@@ -36,7 +36,7 @@ mod terminal;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, Role, SeedFile};
+pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, Role, SeedContent, SeedFile};
 pub use census::ProcessFacts;
 pub use cgroup::{
     Cgroup, CgroupError, CgroupRoot, Controller, CpuClass, CpuQuota, Hierarchy, Io, IoRates, LayoutError,

@@ -2,7 +2,7 @@
 
 mod node;
 
-use container_runtime::{CreateError, Overrides, Phase, Refusal, RequestError, SeedFile};
+use container_runtime::{CreateError, Overrides, Phase, Refusal, RequestError, SeedContent, SeedFile};
 use node::{Node, sh};
 
 #[test]
@@ -121,8 +121,10 @@ fn its_network_can_be_set_up_before_it_starts() {
 fn files_are_written_into_its_own_layer() {
     let node = Node::new();
     let mut bundle = node.script("files@1", "cat /etc/hosts; ls -ln /etc/hosts /deep/er/file");
-    let file =
-        |path: &str, content: &str| SeedFile { path: path.into(), content: content.into(), mode: 0o644 };
+    let file = |path: &str, content: &str| SeedFile {
+        path: path.into(),
+        content: SeedContent::Text(content.into()),
+    };
     bundle.files = vec![file("/etc/hosts", "10.88.0.1 me\n"), file("/deep/er/file", "x")];
     let (exit, log) = node.run(&bundle);
     assert_eq!((exit.code, log[0].as_str()), (0, "10.88.0.1 me"), "{log:#?}");

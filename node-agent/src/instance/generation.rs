@@ -5,7 +5,7 @@
 use super::{members, upper_dir};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::SeedFile;
+use container_runtime::{SeedContent, SeedFile};
 use dray_model::ids::InstanceId;
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ const GENERATION_FILE: &str = ".dray-generation";
 
 /// The file for a container that starts from its image.
 pub(crate) fn first_generation() -> Result<SeedFile> {
-    Ok(SeedFile { path: Path::new("/").join(GENERATION_FILE), content: new_id()?, mode: 0o644 })
+    Ok(SeedFile { path: Path::new("/").join(GENERATION_FILE), content: SeedContent::Text(new_id()?) })
 }
 
 /// Gives each container a new id. Their files must have arrived from the checkpoint, and must not be mounted yet.

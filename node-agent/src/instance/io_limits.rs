@@ -50,7 +50,7 @@ pub(crate) fn restore_io_limits(machine: &Machine, id: &InstanceId) {
 fn set_all(machine: &Machine, id: &InstanceId, choose: fn(IoRates) -> IoRates) {
     for member in active(machine, id).into_iter().flatten() {
         if let Err(error) = member.set_io_limits(machine, choose) {
-            tracing::error!(instance = %member, "failed to change limits.io: {error:#}");
+            tracing::error!(instance = %member, "failed to change ioLimits: {error:#}");
         }
     }
 }
@@ -70,7 +70,7 @@ impl Member {
 
     /// Enforces the recorded limits, if there are any.
     pub(crate) fn ensure_io_limits(&self, machine: &Machine) -> Result<()> {
-        self.set_io_limits(machine, |recorded| recorded).context("failed to set limits.io")
+        self.set_io_limits(machine, |recorded| recorded).context("failed to set ioLimits")
     }
 
     fn set_io_limits(&self, machine: &Machine, choose: fn(IoRates) -> IoRates) -> Result<()> {

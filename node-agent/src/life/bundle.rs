@@ -12,7 +12,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use container_image::{Files, ImageConfig};
 use container_network::address::host_end_name;
 use container_runtime::{
-    Bundle, CpuQuota, Limits, LogLimits, Mount, Overrides, Role, SeedFile, bind_shared, build_spec,
+    Bundle, CpuQuota, Limits, LogLimits, Mount, Overrides, Role, SeedContent, SeedFile, bind_shared,
+    build_spec,
 };
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
@@ -24,6 +25,10 @@ use std::path::{Path, PathBuf};
 
 /// The period of processor quotas, in µs. This is the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
+/// The node's init process for `init: true`, from Debian's package `tini`. Docker uses the same one.
+const HOST_INIT: &str = "/usr/bin/tini-static";
+/// Where a container sees its copy of [`HOST_INIT`].
+const CONTAINER_INIT: &str = "/.dray-init";
 
 /// Makes the bundle of one container from the unpacked layers of its image. `task` has only this container.
 pub(super) async fn bundle(
@@ -49,7 +54,8 @@ pub(super) async fn bundle(
         mounts.extend(provided.mounts);
         let limits = limits(container.resources, machine.cpu_limit_millis());
         let oom_score_adj = Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
-        let own = Overrides { mounts, limits, oom_score_adj, ..overrides(&container, &image, &own_id) };
+        let mut own = Overrides { mounts, limits, oom_score_adj, ..overrides(&container, &image, &own_id) };
+        let init = container.init.then(|| add_init(&mut own, contents)).transpose()?;
         let files = Files::new(&layers);
         if contents == Contents::Here {
             fill_volumes(machine, &own_id, &container, files)?;
@@ -59,7 +65,8 @@ pub(super) async fn bundle(
         let seeds = seeds(&own_id, task.ip, machine.network()?.spec().resolver, &container);
         let mut files = behind_links(seeds, files);
         files.push(first_generation()?);
-        let cgroup = if container.limits.io == IoLimits::default() {
+        files.extend(init);
+        let cgroup = if container.io_limits == IoLimits::default() {
             machine.cgroups.instance(&instance)
         } else {
             machine.cgroups.instance_with_io(&instance)
@@ -80,6 +87,17 @@ pub(super) async fn bundle(
         })
     };
     life.make(id, make).await
+}
+
+/// Runs the container's command under an init process. Returns the file to copy into the container.
+fn add_init(overrides: &mut Overrides, contents: Contents) -> Result<SeedFile> {
+    ensure!(
+        contents != Contents::Here || Path::new(HOST_INIT).exists(),
+        "`init: true` needs {HOST_INIT} on the node: install the package `tini`"
+    );
+    // With -s, tini also reaps orphans if it isn't PID 1, as with `shareProcessNamespace`.
+    overrides.entrypoint.get_or_insert_default().splice(..0, [CONTAINER_INIT, "-s", "--"].map(String::from));
+    Ok(SeedFile { path: CONTAINER_INIT.into(), content: SeedContent::Executable(HOST_INIT.into()) })
 }
 
 /// The mounts of those directories of this node that a container uses.
@@ -191,7 +209,8 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
         return Vec::new();
     }
     let name = id.task.to_string();
-    let file = |path: &str, content: String| SeedFile { path: path.into(), content, mode: 0o644 };
+    let file =
+        |path: &str, content: String| SeedFile { path: path.into(), content: SeedContent::Text(content) };
     let mut seeds = vec![
         file("/etc/hostname", format!("{name}\n")),
         file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{name}\n")),

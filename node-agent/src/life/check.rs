@@ -31,10 +31,10 @@ pub(crate) fn check(
     let image = machine.images.image(&digest.parse()?)?;
     let layers = machine.images.stack(&image, &machine.bounds.image)?;
     let mut found = check_files(container, &image.config, Files::new(&layers))?;
-    let limits = container.limits.open_files.zip(getrlimit(Resource::Nofile).maximum);
+    let limits = container.ulimits.nofile.zip(getrlimit(Resource::Nofile).maximum);
     found.warnings.extend(limits.filter(|(wanted, most)| wanted > most).map(|(wanted, most)| {
         let node = &machine.config.name;
-        format!("limits.openFiles is {wanted}, but a process gets only {most} on {node}: raise LimitNOFILE of its agent")
+        format!("ulimits.nofile is {wanted}, but a process gets only {most} on {node}: raise LimitNOFILE of its agent")
     }));
     Ok(found)
 }
@@ -150,7 +150,7 @@ impl<'a> Root<'a> {
         if !missing.is_empty() {
             return Some(format!(
                 "{} has file capabilities that the container lacks: add {missing} to \
-                `security.addCapabilities`, or remove them from the file",
+                `securityContext.capabilities.add`, or remove them from the file",
                 path.display()
             ));
         }
@@ -278,7 +278,7 @@ mod tests {
                 json!({"command": ["ping"]}),
                 "command: /usr/bin/ping has file capabilities that the container lacks: add NET_RAW",
             ),
-            (json!({"command": ["ping"], "security": {"addCapabilities": ["NET_RAW"]}}), ""),
+            (json!({"command": ["ping"], "securityContext": {"capabilities": {"add": ["NET_RAW"]}}}), ""),
             (
                 json!({"command": ["sh"], "tmpfs": [{"mountPath": "/trap/net"}]}),
                 "tmpfs[0].mountPath: a link in the image leads to /proc/sys/net",

@@ -47,7 +47,8 @@ pub(super) fn join(plans: &mut [Plan], template: &Template) -> Result<()> {
     }
     for Plan { is_init, bundle, .. } in others {
         bundle.idmap = main.bundle.idmap;
-        let shares = if template.share_processes && !*is_init { Shares::Processes } else { Shares::Network };
+        let shares =
+            if template.share_process_namespace && !*is_init { Shares::Processes } else { Shares::Network };
         bundle.role = Role::Companion { main: main.bundle.instance.clone(), shares };
     }
     Ok(())
@@ -74,7 +75,7 @@ async fn start_one(life: &Life, task: &TaskAssignment, plan: Plan) -> Result<()>
     };
     let container = life.make(&member.instance, start).await?;
     let (_, own) = Member::named(&member.instance, task, &member.name)?;
-    if is_init || own.template.container().awaited {
+    if is_init || task.template.is_dependency(&own.template.container().name) {
         wait_for(life, member, &container, &own).await
     } else {
         Ok(())
@@ -83,7 +84,7 @@ async fn start_one(life: &Life, task: &TaskAssignment, plan: Plan) -> Result<()>
 
 /// Waits until an init container has ended, or until an awaited container is ready. `own` has only this container.
 async fn wait_for(life: &Life, member: Member, container: &Container, own: &TaskAssignment) -> Result<()> {
-    let (id, is_init) = (member.instance.clone(), own.template.container().init);
+    let (id, is_init) = (member.instance.clone(), own.template.container().is_init);
     life.node.tell(Message::Containers(id.clone())).await;
     let (tell, ended) = oneshot::channel();
     listen(member.clone(), container, Run::now(life, &member)?, |_, ended| drop(tell.send(ended)))?;
@@ -323,7 +324,8 @@ impl Run {
     /// Asks containers to end, and kills them after the grace period. A task that isn't this node's gets no grace.
     pub(super) fn stop(&self, members: &[Member]) -> Result<()> {
         let (machine, task) = (&self.life.machine, self.life.node.task(&self.id).ok());
-        let deadline = Instant::now() + task.as_ref().map_or(Duration::ZERO, |task| task.template.stop_grace);
+        let deadline = Instant::now()
+            + task.as_ref().map_or(Duration::ZERO, |task| task.template.termination_grace_period);
         let mut asked = Vec::new();
         for member in members {
             let Some((container, state)) = live(machine, member).ok().filter(|_| self.is_current()) else {

@@ -13,10 +13,10 @@ pub(super) const RUNTIME_MOUNTS: [&str; 3] = ["/proc", "/sys", "/dev"];
 /// How much of an image's list of users or groups is read.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
 
-/// Adds a container's `limits`, `tmpfs` and `security`, and gives all mounts their real paths.
+/// Adds a container's `ulimits`, `shmSize`, `tmpfs` and `securityContext`, and gives all mounts their real paths.
 pub(super) fn confine(mut own: Overrides, container: &Container, files: Files<'_>) -> Overrides {
-    let Container { limits, tmpfs, security, .. } = container;
-    own.mounts.extend(limits.shared_memory.map(|size| shared_memory(size.0)));
+    let Container { ulimits, shm_size, tmpfs, security_context, .. } = container;
+    own.mounts.extend(shm_size.map(|size| shared_memory(size.0)));
     own.mounts
         .extend(tmpfs.iter().map(|one| scratch_tmpfs(one.mount_path.as_ref(), one.size.map(|size| size.0))));
     // A move finds a mount by the path that the kernel shows. In most images `/var/run/app` is `/run/app`.
@@ -25,11 +25,11 @@ pub(super) fn confine(mut own: Overrides, container: &Container, files: Files<'_
         mount.set_destination(real_mount_point(files, mount.destination(), &wanted));
     }
     Overrides {
-        rlimits: limits.open_files.map(open_files).into_iter().collect(),
-        allow_new_privileges: !security.no_new_privileges,
-        read_only_root: security.read_only_root,
-        add_capabilities: security.add_capabilities.clone(),
-        drop_capabilities: security.drop_capabilities.clone(),
+        rlimits: ulimits.nofile.map(open_files).into_iter().collect(),
+        allow_new_privileges: !security_context.no_new_privileges,
+        read_only_root: security_context.read_only_root_filesystem,
+        add_capabilities: security_context.capabilities.add.clone(),
+        drop_capabilities: security_context.capabilities.drop.clone(),
         ..own
     }
 }

@@ -95,7 +95,7 @@ pub(super) async fn plans(
         };
         let bundle = made.await.map_err(|error| member.blame(error))?;
         let container = own.template.container();
-        plans.push(Plan { member, is_init: container.init, bundle, io: container.limits.io });
+        plans.push(Plan { member, is_init: container.is_init, bundle, io: container.io_limits });
     }
     if plans.len() == 1 {
         return Ok(plans);

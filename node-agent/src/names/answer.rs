@@ -39,7 +39,7 @@ pub(super) fn answer(catalog: &Catalog, ranges: &Ranges, name: &str, kind: Recor
             Some(addresses) => records(addresses, kind),
             None => Answer::Elsewhere,
         },
-        ["all", workload] => match service(catalog, workload) {
+        ["tasks", workload] => match service(catalog, workload) {
             Some(service) => records(service.ready().collect(), kind),
             None => Answer::Elsewhere,
         },
@@ -55,7 +55,7 @@ pub(super) fn answer(catalog: &Catalog, ranges: &Ranges, name: &str, kind: Recor
     }
 }
 
-/// Answers a question for a name in the `hosts` of the task that asks. `meaning` is what they say about the name.
+/// Answers a question for a name in the `hostAliases` of the task that asks. `meaning` is what they say about the name.
 ///
 /// Applications from Compose files listen at their own name, so that means the asking task. No answer depends on who is ready:
 /// applications keep an address for as long as they run.
@@ -189,7 +189,7 @@ mod tests {
             ("shop-0.", RecordType::A, "10.88.0.5"),
             ("shop-1.", RecordType::A, "10.88.0.6"),
             ("shop-9.", RecordType::A, "Elsewhere"),
-            ("all.shop.", RecordType::A, "10.88.0.5, 10.88.0.7"),
+            ("tasks.shop.", RecordType::A, "10.88.0.5, 10.88.0.7"),
             ("backup.", RecordType::A, "10.88.0.9"),
             ("_http._tcp.shop.", RecordType::SRV, "0 1 8080 shop-0., 0 1 8080 shop-2."),
             ("_smtp._tcp.shop.", RecordType::SRV, "Unknown"),

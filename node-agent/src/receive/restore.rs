@@ -91,7 +91,7 @@ impl Ready {
             events,
             incoming,
             companions: Vec::new(),
-            share_processes: task.template.share_processes,
+            share_processes: task.template.share_process_namespace,
             holding: false,
             moves: None,
             priority: None,

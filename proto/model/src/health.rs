@@ -26,35 +26,35 @@ pub struct Probe {
     pub check: Check,
     /// The time from one question to the next.
     #[serde(with = "duration")]
-    pub every: Duration,
+    pub interval: Duration,
     /// How long the answer may take.
     #[serde(with = "duration")]
     pub timeout: Duration,
     /// How many failures in a row count as an answer.
-    pub failures: u32,
+    pub failure_threshold: u32,
     /// How long failures don't count after a start, unless the probe has succeeded since.
     #[serde(with = "duration")]
-    pub starting: Duration,
+    pub start_period: Duration,
 }
 
 impl Probe {
     /// The pause between two questions if the user doesn't choose one.
-    pub const EVERY: Duration = Duration::from_secs(10);
+    pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
     /// How long an answer may take if the user doesn't say it.
-    pub const TIMEOUT: Duration = Duration::from_secs(2);
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
     /// How many failures in a row count if the user doesn't say it.
-    pub const FAILURES: u32 = 3;
+    pub const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
     /// How long a program may take to start if the user doesn't say it.
-    pub const STARTING: Duration = Duration::from_secs(60);
+    pub const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);
 
     /// A probe with the default times.
     pub fn new(check: Check) -> Probe {
         Probe {
             check,
-            every: Probe::EVERY,
-            timeout: Probe::TIMEOUT,
-            failures: Probe::FAILURES,
-            starting: Probe::STARTING,
+            interval: Probe::DEFAULT_INTERVAL,
+            timeout: Probe::DEFAULT_TIMEOUT,
+            failure_threshold: Probe::DEFAULT_FAILURE_THRESHOLD,
+            start_period: Probe::DEFAULT_START_PERIOD,
         }
     }
 }

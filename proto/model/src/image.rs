@@ -47,7 +47,7 @@ impl Image {
 pub enum PullPolicy {
     /// Only if the cluster has no image of this name.
     #[default]
-    IfMissing,
+    IfNotPresent,
     /// With every `apply`.
     Always,
     /// The cluster must have the image already.

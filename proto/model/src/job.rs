@@ -20,15 +20,15 @@ pub struct JobPolicy {
     pub parallelism: u32,
     /// How long a run may take. Then it has failed.
     #[serde(with = "optional", skip_serializing_if = "Option::is_none")]
-    pub deadline: Option<Duration>,
+    pub active_deadline: Option<Duration>,
     /// How long after its end a job is deleted. Not set: it stays until a user deletes it.
     #[serde(with = "optional", skip_serializing_if = "Option::is_none")]
-    pub keep_for: Option<Duration>,
+    pub ttl_after_finished: Option<Duration>,
 }
 
 impl Default for JobPolicy {
     fn default() -> Self {
-        JobPolicy { completions: 1, parallelism: 1, deadline: None, keep_for: None }
+        JobPolicy { completions: 1, parallelism: 1, active_deadline: None, ttl_after_finished: None }
     }
 }
 
@@ -43,10 +43,10 @@ pub struct CronPolicy {
     pub time_zone: String,
     /// What happens when a run is due and the last one hasn't ended.
     #[serde(default)]
-    pub if_running: IfRunning,
+    pub concurrency_policy: ConcurrencyPolicy,
     /// How late a run may still begin, after there was no leader at its time.
-    #[serde(default = "CronPolicy::default_start_within", with = "duration")]
-    pub start_within: Duration,
+    #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
+    pub starting_deadline: Duration,
     /// No run begins.
     #[serde(default)]
     pub suspended: bool,
@@ -59,7 +59,7 @@ impl CronPolicy {
     }
 
     /// How late a run may begin if the user doesn't choose a time.
-    pub fn default_start_within() -> Duration {
+    pub fn default_starting_deadline() -> Duration {
         Duration::from_secs(3600)
     }
 }
@@ -67,10 +67,10 @@ impl CronPolicy {
 /// What happens when a run is due and the last one hasn't ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum IfRunning {
+pub enum ConcurrencyPolicy {
     /// The one that is due is left out.
     #[default]
-    Skip,
+    Forbid,
     /// The last one is stopped.
     Replace,
 }

@@ -23,15 +23,16 @@ impl ReplicationPolicy {
 
 impl Default for ReplicationPolicy {
     fn default() -> ReplicationPolicy {
-        ReplicationPolicy::with_interval(VolumeMount::default_copy_every())
+        ReplicationPolicy::with_interval(VolumeMount::default_replication_interval())
     }
 }
 
 impl Template {
     /// The policy for all volumes of a task, if at least one of them asks for a replica.
     pub fn replication(&self) -> Option<ReplicationPolicy> {
-        let replicated = || self.volumes().filter(|volume| volume.copies > 1);
-        let policy = ReplicationPolicy::with_interval(replicated().map(|volume| volume.copy_every).min()?);
+        let replicated = || self.volumes().filter(|volume| volume.replicas > 1);
+        let policy =
+            ReplicationPolicy::with_interval(replicated().map(|volume| volume.replication_interval).min()?);
         let max_lag = replicated().filter_map(|volume| volume.max_lag).min().unwrap_or(policy.max_lag);
         Some(ReplicationPolicy { max_lag, ..policy })
     }

@@ -3,17 +3,13 @@
 use crate::resources::MemoryBytes;
 use serde::{Deserialize, Serialize};
 
-/// Limits that the scheduler doesn't count when it places a task.
+/// Per-process resource limits (setrlimit(2)).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Limits {
-    /// How many files each process may have open (`RLIMIT_NOFILE`, setrlimit(2)).
-    pub open_files: Option<u64>,
-    /// The size of `/dev/shm`.
-    pub shared_memory: Option<MemoryBytes>,
-    /// Block I/O limits, for each of the container's volumes.
-    #[serde(skip_serializing_if = "crate::is_default")]
-    pub io: IoLimits,
+#[serde(default, deny_unknown_fields)]
+pub struct Ulimits {
+    /// Maximum number of open files (`RLIMIT_NOFILE`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nofile: Option<u64>,
 }
 
 /// The most that a container may read from and write to one volume per second. `None` is no limit.
@@ -47,13 +43,23 @@ pub struct Tmpfs {
 /// The privileges of a container's processes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Security {
+pub struct SecurityContext {
     /// Whether set-user-ID bits and file capabilities have no effect (`PR_SET_NO_NEW_PRIVS`, prctl(2)).
     pub no_new_privileges: bool,
     /// Whether the container can't write to its root file system.
-    pub read_only_root: bool,
-    /// Capabilities beside the default ones, by their names in capabilities(7).
-    pub add_capabilities: Vec<String>,
-    /// Default capabilities that the container doesn't get. `ALL` stands for all of them.
-    pub drop_capabilities: Vec<String>,
+    pub read_only_root_filesystem: bool,
+    /// Changes to the default set of capabilities.
+    pub capabilities: Capabilities,
+}
+
+/// Changes to a container's default capabilities, by their names in capabilities(7).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Capabilities {
+    /// Capabilities to add to the default set.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub add: Vec<String>,
+    /// Capabilities to remove from the default set. `ALL` removes all of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub drop: Vec<String>,
 }

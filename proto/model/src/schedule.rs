@@ -87,8 +87,8 @@ mod tests {
         let policy = CronPolicy {
             schedule: schedule.into(),
             time_zone: zone.into(),
-            if_running: crate::job::IfRunning::Skip,
-            start_within: CronPolicy::default_start_within(),
+            concurrency_policy: crate::job::ConcurrencyPolicy::Forbid,
+            starting_deadline: CronPolicy::default_starting_deadline(),
             suspended: false,
         };
         Schedule::of(&policy).map_err(|error| error.to_string())

@@ -31,6 +31,21 @@ impl Template {
         self.containers.iter().filter(|container| container.name != self.container().name)
     }
 
+    /// Whether another container waits for this one to become ready.
+    pub fn is_dependency(&self, name: &str) -> bool {
+        self.containers
+            .iter()
+            .flat_map(|container| &container.depends_on)
+            .any(|dependency| dependency == name)
+    }
+
+    /// The manifest path of `containers[index]`. Manifests list init containers separately.
+    pub fn container_path(&self, index: usize) -> String {
+        let is_init = self.containers[index].is_init;
+        let position = self.containers[..index].iter().filter(|earlier| earlier.is_init == is_init).count();
+        format!("spec.template.{}[{position}]", if is_init { "initContainers" } else { "containers" })
+    }
+
     /// The images of all containers.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         self.containers.iter().map(|container| container.image.as_str())
@@ -69,7 +84,7 @@ impl Template {
             list(container)
                 .iter()
                 .enumerate()
-                .map(move |(i, item)| (format!("spec.template.containers[{c}].{name}[{i}]"), item))
+                .map(move |(i, item)| (format!("{}.{name}[{i}]", self.container_path(c)), item))
         })
     }
 }

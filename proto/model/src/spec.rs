@@ -9,7 +9,7 @@ use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
 use crate::placement::{Affinity, Autoscaling, Counted, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
-use crate::sandbox::{Limits, Security, Tmpfs};
+use crate::sandbox::{IoLimits, SecurityContext, Tmpfs, Ulimits};
 use crate::secret::{File, Source};
 use crate::update::UpdatePolicy;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ pub struct WorkloadSpec {
     /// How many tasks may be missing at a time because of something that can wait: drains, updates and rebalancing. `None`: any
     /// number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub may_be_missing: Option<u32>,
+    pub max_unavailable: Option<u32>,
     /// How a job is done. Set for all jobs, and for nothing else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobPolicy>,
@@ -65,7 +65,7 @@ pub struct WorkloadSpec {
     pub unready_fallback: bool,
     /// Names that only its own tasks know. Each means a workload, a task or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hosts: BTreeMap<String, String>,
+    pub host_aliases: BTreeMap<String, String>,
     /// Higher priorities are placed first, and preempt lower ones if no migration makes capacity.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub priority: i32,
@@ -83,7 +83,7 @@ pub struct NetworkPolicy {
     pub egress: Egress,
     /// As in [`WorkloadSpec`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hosts: BTreeMap<String, String>,
+    pub host_aliases: BTreeMap<String, String>,
 }
 
 impl NetworkPolicy {
@@ -122,7 +122,11 @@ pub enum SessionAffinity {
 impl WorkloadSpec {
     /// Who reaches its tasks, and whom they reach.
     pub fn network(&self) -> NetworkPolicy {
-        NetworkPolicy { allow_from: self.allow_from.clone(), egress: self.egress, hosts: self.hosts.clone() }
+        NetworkPolicy {
+            allow_from: self.allow_from.clone(),
+            egress: self.egress,
+            host_aliases: self.host_aliases.clone(),
+        }
     }
 
     /// The spec with the defaults that depend on its kind.
@@ -192,8 +196,8 @@ pub struct Template {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
     /// How long after the stop signal the container is killed.
-    #[serde(default = "Template::default_stop_grace", with = "duration")]
-    pub stop_grace: Duration,
+    #[serde(default = "Template::default_termination_grace_period", with = "duration")]
+    pub termination_grace_period: Duration,
     /// Labels a node must carry.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub node_selector: Labels,
@@ -211,7 +215,7 @@ pub struct Template {
     pub counted_resources: Counted,
     /// Whether the containers see each other's processes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub share_processes: bool,
+    pub share_process_namespace: bool,
 }
 
 impl Template {
@@ -221,7 +225,7 @@ impl Template {
     }
 
     /// The time between the stop signal and SIGKILL if the user doesn't choose one.
-    pub fn default_stop_grace() -> Duration {
+    pub fn default_termination_grace_period() -> Duration {
         Duration::from_secs(10)
     }
 
@@ -238,7 +242,7 @@ impl Template {
         let mut template = Template {
             restart: to.restart.clone(),
             stop_signal: to.stop_signal.clone(),
-            stop_grace: to.stop_grace,
+            termination_grace_period: to.termination_grace_period,
             affinity: to.affinity.clone(),
             topology_spread: to.topology_spread.clone(),
             tolerations: to.tolerations.clone(),
@@ -252,7 +256,7 @@ impl Template {
                     |to: &&VolumeMount| (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path);
                 if let Some(to) = to.volumes.iter().find(is_same) {
                     *volume =
-                        VolumeMount { copies: volume.copies, read_only: volume.read_only, ..to.clone() };
+                        VolumeMount { replicas: volume.replicas, read_only: volume.read_only, ..to.clone() };
                 }
             }
         }
@@ -261,7 +265,7 @@ impl Template {
 
     /// The main container: the first one that is no init container. Validation made sure that there is one.
     pub fn container(&self) -> &Container {
-        self.containers.iter().find(|container| !container.init).unwrap_or(&self.containers[0])
+        self.containers.iter().find(|container| !container.is_init).unwrap_or(&self.containers[0])
     }
 }
 
@@ -300,36 +304,48 @@ pub struct Container {
     /// Directories of the node that it sees.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_paths: Vec<HostPath>,
-    /// Whether it can serve. `None`: the image's own HEALTHCHECK says it, if there is one.
+    /// The probe for both readiness and liveness. Defaults to the image's HEALTHCHECK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub health: Option<Health>,
-    /// Whether it has to be started anew. `None`: `health` says that, too.
+    pub healthcheck: Option<Health>,
+    /// Decides whether the container gets traffic, in place of `healthcheck`. Its failure never restarts the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub live: Option<Probe>,
-    /// Whether the container runs to its end before the others start.
+    pub readiness_probe: Option<Probe>,
+    /// Decides whether the container is restarted, in place of `healthcheck`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub liveness_probe: Option<Probe>,
+    /// Whether this is an init container, which runs to completion before the others start.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub is_init: bool,
+    /// Whether PID 1 is an init process that forwards signals and reaps orphans, as with `docker run --init`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub init: bool,
-    /// Whether the container must be ready before the next one starts.
-    #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub awaited: bool,
+    /// The sidecars that must be ready before this container starts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub depends_on: Vec<String>,
     /// When the image is pulled from its registry.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub pull_policy: PullPolicy,
+    pub image_pull_policy: PullPolicy,
     /// Whether the program's input stays open, for `attach`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub stdin: bool,
     /// Whether the program has a terminal.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub tty: bool,
-    /// Limits of open files and of shared memory.
+    /// Per-process resource limits.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub limits: Limits,
+    pub ulimits: Ulimits,
+    /// The size of `/dev/shm`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shm_size: Option<MemoryBytes>,
+    /// Block I/O limits, applied to each of the container's volumes.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub io_limits: IoLimits,
     /// File systems in memory.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub tmpfs: Vec<Tmpfs>,
     /// The privileges of the processes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub security: Security,
+    pub security_context: SecurityContext,
     /// Secrets and configurations as files.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub files: Vec<File>,
@@ -347,15 +363,18 @@ pub struct VolumeMount {
     #[serde(default = "VolumeMount::default_size", skip_serializing_if = "VolumeMount::is_default_size")]
     pub size: MemoryBytes,
     /// On how many nodes it is. The second copy is a little behind.
-    #[serde(default = "VolumeMount::default_copies", skip_serializing_if = "VolumeMount::is_default_copies")]
-    pub copies: u32,
+    #[serde(
+        default = "VolumeMount::default_replicas",
+        skip_serializing_if = "VolumeMount::is_default_replicas"
+    )]
+    pub replicas: u32,
     /// How long after one state the second copy gets the next.
     #[serde(
-        default = "VolumeMount::default_copy_every",
-        skip_serializing_if = "VolumeMount::is_default_copy_every",
+        default = "VolumeMount::default_replication_interval",
+        skip_serializing_if = "VolumeMount::is_default_replication_interval",
         with = "duration"
     )]
-    pub copy_every: Duration,
+    pub replication_interval: Duration,
     /// The most recent writes that an automatic failover may lose. See [`crate::replication::ReplicationPolicy`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
     pub max_lag: Option<Duration>,
@@ -377,12 +396,12 @@ impl VolumeMount {
     }
 
     /// On how many nodes a volume is if the user doesn't choose a number.
-    pub fn default_copies() -> u32 {
+    pub fn default_replicas() -> u32 {
         1
     }
 
     /// How often the second copy gets a new state if the user doesn't choose a time.
-    pub fn default_copy_every() -> Duration {
+    pub fn default_replication_interval() -> Duration {
         Duration::from_secs(60)
     }
 
@@ -396,12 +415,12 @@ impl VolumeMount {
     }
 
     #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-    fn is_default_copies(copies: &u32) -> bool {
-        *copies == VolumeMount::default_copies()
+    fn is_default_replicas(copies: &u32) -> bool {
+        *copies == VolumeMount::default_replicas()
     }
 
-    fn is_default_copy_every(every: &Duration) -> bool {
-        *every == VolumeMount::default_copy_every()
+    fn is_default_replication_interval(every: &Duration) -> bool {
+        *every == VolumeMount::default_replication_interval()
     }
 }
 
@@ -655,7 +674,7 @@ pub enum OnTimeout {
 pub struct CheckpointPolicy {
     /// How long after one the next is taken, for each task.
     #[serde(with = "duration")]
-    pub every: Duration,
+    pub interval: Duration,
     /// How many are kept of each task, the newest.
     pub keep: u32,
 }
@@ -697,7 +716,7 @@ mod tests {
     #[test]
     fn unknown_fields_are_ignored() {
         let known = json!({
-            "kind": "service", "replicas": 1, "migration": {}, "checkpoint": {"every": "10s", "keep": 3},
+            "kind": "service", "replicas": 1, "migration": {}, "checkpoint": {"interval": "10s", "keep": 3},
             "template": {"restart": {}, "containers": [{
                 "name": "main", "image": "redis:7", "env": [{"name": "A"}], "ports": [{"port": 1}],
                 "volumes": [{"name": "data", "mountPath": "/data"}], "resources": {"requests": {}, "limits": {}},

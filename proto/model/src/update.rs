@@ -16,13 +16,13 @@ pub struct UpdatePolicy {
     /// Whether an old task ends before or after a new one is ready.
     pub order: Order,
     /// How many tasks may be missing at a time because of the update; with [`Order::StartFirst`], how many more there are.
-    pub at_once: u32,
+    pub parallelism: u32,
     /// How long a new task must have been ready, without a restart, before the next one is replaced.
     #[serde(with = "duration")]
     pub min_ready: Duration,
     /// How long a new task may take to be ready.
     #[serde(with = "duration")]
-    pub deadline: Duration,
+    pub progress_deadline: Duration,
     /// What happens if a new task fails.
     pub on_failure: OnFailure,
 }
@@ -31,9 +31,9 @@ impl Default for UpdatePolicy {
     fn default() -> Self {
         UpdatePolicy {
             order: Order::default(),
-            at_once: 1,
+            parallelism: 1,
             min_ready: Duration::from_secs(10),
-            deadline: Duration::from_secs(600),
+            progress_deadline: Duration::from_secs(600),
             on_failure: OnFailure::default(),
         }
     }

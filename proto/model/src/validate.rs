@@ -92,8 +92,8 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
 
 fn check_hosts(found: &mut Findings, spec: &WorkloadSpec) {
     let is_part = |part: &str| (1..=63).contains(&part.len()) && part.bytes().all(is_label_byte);
-    for (name, meaning) in &spec.hosts {
-        let field = format!("spec.hosts.{name}");
+    for (name, meaning) in &spec.host_aliases {
+        let field = format!("spec.hostAliases.{name}");
         let is_name = name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
         found.check(is_name, &field, format!("{name:?} is no host name: use a-z, 0-9, '-', '_' and '.'"));
         let is_known = is_label(meaning) || meaning.parse::<std::net::Ipv4Addr>().is_ok();
@@ -104,23 +104,23 @@ fn check_hosts(found: &mut Findings, spec: &WorkloadSpec) {
 fn check_update(found: &mut Findings, policy: UpdatePolicy) {
     let second = Duration::from_secs(1);
     found.check(
-        (1..=REPLICAS_MAX).contains(&policy.at_once),
-        "spec.update.atOnce",
-        format!("{}: use 1 to {REPLICAS_MAX}", policy.at_once),
+        (1..=REPLICAS_MAX).contains(&policy.parallelism),
+        "spec.update.parallelism",
+        format!("{}: use 1 to {REPLICAS_MAX}", policy.parallelism),
     );
     check_duration(found, "spec.update.minReady", policy.min_ready, Duration::ZERO, 3600 * second);
-    check_duration(found, "spec.update.deadline", policy.deadline, second, 86_400 * second);
+    check_duration(found, "spec.update.progressDeadline", policy.progress_deadline, second, 86_400 * second);
     found.check(
-        policy.min_ready < policy.deadline,
+        policy.min_ready < policy.progress_deadline,
         "spec.update.minReady",
-        format!("is not less than the deadline of {}", humantime::format_duration(policy.deadline)),
+        format!("is not less than the deadline of {}", humantime::format_duration(policy.progress_deadline)),
     );
 }
 
 fn check_checkpoints(found: &mut Findings, spec: &WorkloadSpec) {
     if let Some(policy) = spec.checkpoint {
         let second = Duration::from_secs(1);
-        check_duration(found, "spec.checkpoint.every", policy.every, second, 30 * 86_400 * second);
+        check_duration(found, "spec.checkpoint.interval", policy.interval, second, 30 * 86_400 * second);
         found.check(
             (1..=CHECKPOINTS_MAX).contains(&policy.keep),
             "spec.checkpoint.keep",
@@ -164,7 +164,13 @@ fn check_template(found: &mut Findings, template: &Template) {
     several::check_containers(found, template);
     let (none, hour) = (Duration::ZERO, Duration::from_secs(3600));
     let some = Duration::from_millis(10);
-    check_duration(found, "spec.template.stopGrace", template.stop_grace, none, hour);
+    check_duration(
+        found,
+        "spec.template.terminationGracePeriod",
+        template.termination_grace_period,
+        none,
+        hour,
+    );
     check_duration(found, "spec.template.restart.backoff", template.restart.backoff, some, hour);
     check_duration(
         found,
@@ -182,7 +188,7 @@ fn check_template(found: &mut Findings, template: &Template) {
     }
     check_labels(found, "spec.template.nodeSelector", &template.node_selector);
     for (i, container) in template.containers.iter().enumerate() {
-        check_container(found, &format!("spec.template.containers[{i}]"), container);
+        check_container(found, &template.container_path(i), container);
     }
 }
 
@@ -252,24 +258,27 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
             format!("{} is not between 16Mi and 64Ti", volume.size),
         );
         found.check(
-            (1..=2).contains(&volume.copies),
-            format!("{field}.copies"),
-            format!("{} copies: write 1, or 2 for a second copy on another node", volume.copies),
+            (1..=2).contains(&volume.replicas),
+            format!("{field}.replicas"),
+            format!("{} is out of range: use 1, or 2 to keep a replica on another node", volume.replicas),
         );
         found.check(
-            COPY_EVERY.contains(&volume.copy_every),
-            format!("{field}.copyEvery"),
-            format!("{} is not between 5s and 1day", humantime::format_duration(volume.copy_every)),
+            COPY_EVERY.contains(&volume.replication_interval),
+            format!("{field}.replicationInterval"),
+            format!("{} is not between 5s and 1day", humantime::format_duration(volume.replication_interval)),
         );
         found.check(
-            volume.max_lag.is_none() || volume.copies > 1,
+            volume.max_lag.is_none() || volume.replicas > 1,
             format!("{field}.maxLag"),
-            "applies to a replica only: add `copies: 2`",
+            "applies to a replica only: add `replicas: 2`",
         );
         found.check(
-            volume.max_lag.is_none_or(|max_lag| max_lag > volume.copy_every),
+            volume.max_lag.is_none_or(|max_lag| max_lag > volume.replication_interval),
             format!("{field}.maxLag"),
-            format!("must be longer than copyEvery ({})", humantime::format_duration(volume.copy_every)),
+            format!(
+                "must be longer than replicationInterval ({})",
+                humantime::format_duration(volume.replication_interval)
+            ),
         );
         found.check(
             (1..=size).contains(&volume.reserved_bytes()) || volume.reserve.is_none(),
@@ -510,7 +519,7 @@ mod tests {
     type Edit = Box<dyn FnOnce(&mut serde_json::Value)>;
 
     fn health(check: serde_json::Value, timeout: &str) -> serde_json::Value {
-        let probe = serde_json::json!({"every": "10s", "timeout": timeout, "failures": 3, "starting": "0s"});
+        let probe = serde_json::json!({"interval": "10s", "timeout": timeout, "failureThreshold": 3, "startPeriod": "0s"});
         let mut health = serde_json::json!({"probe": probe});
         health["probe"]["check"] = check;
         health
@@ -553,21 +562,21 @@ mod tests {
                 Box::new(move |v| container(v, "volumes", volumes(&[("a", "/x"), ("a", "/xy")]))),
             ),
             (
-                "spec.template.containers[0].health.tcp.port",
+                "spec.template.containers[0].healthcheck.tcp.port",
                 Box::new(move |v| {
-                    container(v, "health", health(serde_json::json!({"tcp": {"port": 0}}), "1s"))
+                    container(v, "healthcheck", health(serde_json::json!({"tcp": {"port": 0}}), "1s"))
                 }),
             ),
             (
-                "spec.template.containers[0].health.exec.command",
+                "spec.template.containers[0].healthcheck.exec.command",
                 Box::new(move |v| {
-                    container(v, "health", health(serde_json::json!({"exec": {"command": []}}), "1s"))
+                    container(v, "healthcheck", health(serde_json::json!({"exec": {"command": []}}), "1s"))
                 }),
             ),
             (
-                "spec.template.containers[0].health.timeout",
+                "spec.template.containers[0].healthcheck.timeout",
                 Box::new(move |v| {
-                    container(v, "health", health(serde_json::json!({"tcp": {"port": 1}}), "11s"))
+                    container(v, "healthcheck", health(serde_json::json!({"tcp": {"port": 1}}), "11s"))
                 }),
             ),
             (
@@ -578,7 +587,10 @@ mod tests {
                 }),
             ),
             ("spec.template.stopSignal", Box::new(|v| v["template"]["stopSignal"] = "SIGFOO".into())),
-            ("spec.template.stopGrace", Box::new(|v| v["template"]["stopGrace"] = "2days".into())),
+            (
+                "spec.template.terminationGracePeriod",
+                Box::new(|v| v["template"]["terminationGracePeriod"] = "2days".into()),
+            ),
         ];
         check(table);
     }
@@ -595,11 +607,14 @@ mod tests {
                 "spec.migration.bandwidth",
                 Box::new(|v| v["migration"] = serde_json::json!({"bandwidth": "500k"})),
             ),
-            ("spec.update.atOnce", Box::new(|v| v["update"] = serde_json::json!({"atOnce": 0}))),
-            ("spec.update.deadline", Box::new(|v| v["update"] = serde_json::json!({"deadline": "2days"}))),
+            ("spec.update.parallelism", Box::new(|v| v["update"] = serde_json::json!({"parallelism": 0}))),
+            (
+                "spec.update.progressDeadline",
+                Box::new(|v| v["update"] = serde_json::json!({"progressDeadline": "2days"})),
+            ),
             (
                 "spec.update.minReady",
-                Box::new(|v| v["update"] = serde_json::json!({"minReady": "5s", "deadline": "5s"})),
+                Box::new(|v| v["update"] = serde_json::json!({"minReady": "5s", "progressDeadline": "5s"})),
             ),
         ]);
     }

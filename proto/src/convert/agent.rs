@@ -102,9 +102,9 @@ impl TryFrom<wire::VolumeAssignment> for VolumeAssignment {
 fn duty((dir, duty): (VolumeDir, VolumeDuty)) -> wire::VolumeDuty {
     let duty = match duty {
         VolumeDuty::Discard => Duty::Discard(true),
-        VolumeDuty::Send { node, to, copy, every_ms, group, generation, idle } => {
+        VolumeDuty::Send { node, to, copy, every_ms: interval_ms, group, generation, idle } => {
             let (node, to, copy, group) = (node.into(), to.to_string(), copy.into(), group.into());
-            Duty::Send(wire::SendCopy { node, to, copy, every_ms, group, generation, idle })
+            Duty::Send(wire::SendCopy { node, to, copy, interval_ms, group, generation, idle })
         }
         VolumeDuty::Keep { from, size_bytes } => Duty::Keep(wire::KeepCopy { from: from.into(), size_bytes }),
     };
@@ -119,7 +119,7 @@ fn duties(duties: Vec<wire::VolumeDuty>) -> Result<Vec<(VolumeDir, VolumeDuty)>,
                 node: parsed(&send.node, "volumes.node")?,
                 to: parsed(&send.to, "volumes.to")?,
                 copy: parsed(&send.copy, "volumes.copy")?,
-                every_ms: send.every_ms,
+                every_ms: send.interval_ms,
                 group: parsed(&send.group, "volumes.group")?,
                 generation: send.generation,
                 idle: send.idle,

@@ -24,7 +24,7 @@ impl TryFrom<wire::Health> for Health {
             Some(wire::health::Health::Off(_)) => Ok(Health::Off),
             Some(wire::health::Health::Probe(probe)) => Ok(Health::Probe(probe.try_into()?)),
             None => Err(Invalid::field(
-                "spec.template.containers[0].health",
+                "spec.template.containers[0].healthcheck",
                 "asks for nothing that is known here",
             )),
         }
@@ -47,10 +47,10 @@ impl From<Probe> for wire::Probe {
         };
         wire::Probe {
             check: Some(check),
-            every_ms: millis(probe.every),
+            interval_ms: millis(probe.interval),
             timeout_ms: millis(probe.timeout),
-            failures: probe.failures,
-            starting_ms: Some(millis(probe.starting)),
+            failure_threshold: probe.failure_threshold,
+            start_period_ms: Some(millis(probe.start_period)),
         }
     }
 }
@@ -71,20 +71,25 @@ impl TryFrom<wire::Probe> for Probe {
             Some(Asked::Grpc(grpc)) => Check::Grpc { port: port(grpc.port)?, service: grpc.service },
             None => {
                 let problem = "asks for nothing that is known here";
-                return Err(Invalid::field("spec.template.containers[0].health", problem));
+                return Err(Invalid::field("spec.template.containers[0].healthcheck", problem));
             }
         };
         Ok(Probe {
             check,
-            every: duration(probe.every_ms, Probe::EVERY),
-            timeout: duration(probe.timeout_ms, Probe::TIMEOUT),
-            failures: if probe.failures == 0 { Probe::FAILURES } else { probe.failures },
-            starting: probe.starting_ms.map_or(Probe::STARTING, Duration::from_millis),
+            interval: duration(probe.interval_ms, Probe::DEFAULT_INTERVAL),
+            timeout: duration(probe.timeout_ms, Probe::DEFAULT_TIMEOUT),
+            failure_threshold: if probe.failure_threshold == 0 {
+                Probe::DEFAULT_FAILURE_THRESHOLD
+            } else {
+                probe.failure_threshold
+            },
+            start_period: probe.start_period_ms.map_or(Probe::DEFAULT_START_PERIOD, Duration::from_millis),
         })
     }
 }
 
 fn port(number: u32) -> Result<u16, Invalid> {
-    let invalid = |_| Invalid::field("spec.template.containers[0].health", format!("{number} is not a port"));
+    let invalid =
+        |_| Invalid::field("spec.template.containers[0].healthcheck", format!("{number} is not a port"));
     u16::try_from(number).map_err(invalid)
 }

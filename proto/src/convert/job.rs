@@ -3,18 +3,18 @@
 use super::Invalid;
 use super::spec::{defaulting, duration, enumerated, millis};
 use crate::v1 as wire;
-use dray_model::job::{CronPolicy, IfRunning, JobPolicy, Run};
+use dray_model::job::{ConcurrencyPolicy, CronPolicy, JobPolicy, Run};
 use std::time::Duration;
 
-defaulting!(IfRunning, IfRunning, Ok(Self::default()), { Skip, Replace });
+defaulting!(ConcurrencyPolicy, ConcurrencyPolicy, Ok(Self::default()), { Forbid, Replace });
 
 impl From<JobPolicy> for wire::JobPolicy {
     fn from(policy: JobPolicy) -> Self {
         wire::JobPolicy {
             completions: policy.completions,
             parallelism: policy.parallelism,
-            deadline_ms: policy.deadline.map_or(0, millis),
-            keep_for_ms: policy.keep_for.map(millis),
+            active_deadline_ms: policy.active_deadline.map_or(0, millis),
+            ttl_after_finished_ms: policy.ttl_after_finished.map(millis),
         }
     }
 }
@@ -24,8 +24,8 @@ impl From<wire::JobPolicy> for JobPolicy {
         JobPolicy {
             completions: policy.completions.max(1),
             parallelism: policy.parallelism.max(1),
-            deadline: Some(policy.deadline_ms).filter(|ms| *ms > 0).map(Duration::from_millis),
-            keep_for: policy.keep_for_ms.map(Duration::from_millis),
+            active_deadline: Some(policy.active_deadline_ms).filter(|ms| *ms > 0).map(Duration::from_millis),
+            ttl_after_finished: policy.ttl_after_finished_ms.map(Duration::from_millis),
         }
     }
 }
@@ -35,8 +35,8 @@ impl From<CronPolicy> for wire::CronPolicy {
         wire::CronPolicy {
             schedule: policy.schedule,
             time_zone: policy.time_zone,
-            if_running: wire::IfRunning::from(policy.if_running).into(),
-            start_within_ms: millis(policy.start_within),
+            concurrency_policy: wire::ConcurrencyPolicy::from(policy.concurrency_policy).into(),
+            starting_deadline_ms: millis(policy.starting_deadline),
             suspended: policy.suspended,
         }
     }
@@ -49,8 +49,11 @@ impl TryFrom<wire::CronPolicy> for CronPolicy {
         Ok(CronPolicy {
             schedule: policy.schedule,
             time_zone: zone.unwrap_or_else(CronPolicy::default_time_zone),
-            if_running: enumerated::<wire::IfRunning, _>(policy.if_running, "spec.cron.ifRunning")?,
-            start_within: duration(policy.start_within_ms, CronPolicy::default_start_within()),
+            concurrency_policy: enumerated::<wire::ConcurrencyPolicy, _>(
+                policy.concurrency_policy,
+                "spec.cron.concurrencyPolicy",
+            )?,
+            starting_deadline: duration(policy.starting_deadline_ms, CronPolicy::default_starting_deadline()),
             suspended: policy.suspended,
         })
     }

@@ -2,7 +2,7 @@
 
 use crate::v1 as wire;
 use dray_model::MemoryBytes;
-use dray_model::sandbox::{IoLimits, Security, Tmpfs};
+use dray_model::sandbox::{Capabilities, IoLimits, SecurityContext, Tmpfs};
 
 impl From<Tmpfs> for wire::Tmpfs {
     fn from(tmpfs: Tmpfs) -> Self {
@@ -30,16 +30,28 @@ impl From<wire::IoLimits> for IoLimits {
     }
 }
 
-impl From<Security> for wire::Security {
-    fn from(security: Security) -> Self {
-        let Security { no_new_privileges, read_only_root, add_capabilities, drop_capabilities } = security;
-        wire::Security { no_new_privileges, read_only_root, add_capabilities, drop_capabilities }
+impl From<SecurityContext> for wire::SecurityContext {
+    fn from(security: SecurityContext) -> Self {
+        let SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities } = security;
+        let Capabilities { add: add_capabilities, drop: drop_capabilities } = capabilities;
+        wire::SecurityContext {
+            no_new_privileges,
+            read_only_root_filesystem,
+            add_capabilities,
+            drop_capabilities,
+        }
     }
 }
 
-impl From<wire::Security> for Security {
-    fn from(given: wire::Security) -> Self {
-        let wire::Security { no_new_privileges, read_only_root, add_capabilities, drop_capabilities } = given;
-        Security { no_new_privileges, read_only_root, add_capabilities, drop_capabilities }
+impl From<wire::SecurityContext> for SecurityContext {
+    fn from(given: wire::SecurityContext) -> Self {
+        let wire::SecurityContext {
+            no_new_privileges,
+            read_only_root_filesystem,
+            add_capabilities,
+            drop_capabilities,
+        } = given;
+        let capabilities = Capabilities { add: add_capabilities, drop: drop_capabilities };
+        SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities }
     }
 }

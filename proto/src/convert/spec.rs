@@ -5,7 +5,7 @@ use crate::v1 as wire;
 use dray_model::ids::WorkloadName;
 use dray_model::image::{PullPolicy, normalised};
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
-use dray_model::sandbox::Limits;
+use dray_model::sandbox::Ulimits;
 use dray_model::spec::{self, Labels, MigrationOverrides, Template, WorkloadSpec};
 use dray_model::validate::{schedule_violations, violations};
 use std::collections::BTreeSet;
@@ -57,8 +57,8 @@ macro_rules! enumeration {
 
 pub(super) use enumeration as defaulting;
 
-enumeration!(spec::WorkloadKind, WorkloadKind, Err(Invalid::field("spec.kind", "is missing")), { Service, Daemon, Job, Cron });
-enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfMissing, Always, Never });
+enumeration!(spec::WorkloadKind, WorkloadKind, Err(Invalid::field("spec.type", "is missing")), { Service, Daemon, Job, Cron });
+enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfNotPresent, Always, Never });
 enumeration!(spec::Protocol, Protocol, Ok(Self::default()), { Tcp, Udp });
 enumeration!(spec::RestartMode, RestartMode, Ok(Self::default()), { Always, OnFailure, Never });
 enumeration!(spec::MigrationMode, MigrationMode, Ok(Self::default()), { Auto, PreCopy, StopCopy, PostCopy, Never });
@@ -96,7 +96,7 @@ impl From<WorkloadSpec> for wire::WorkloadSpec {
             on_node_loss: spec.on_node_loss.map_or(0, |policy| wire::NodeLossPolicy::from(policy).into()),
             checkpoint: spec.checkpoint.map(Into::into),
             update: Some(spec.update.into()),
-            may_be_missing: spec.may_be_missing,
+            max_unavailable: spec.max_unavailable,
             job: spec.job.map(Into::into),
             cron: spec.cron.map(Into::into),
             network: Some(network.into()),
@@ -114,7 +114,7 @@ impl From<spec::NetworkPolicy> for wire::NetworkPolicy {
         wire::NetworkPolicy {
             allow_from: policy.allow_from.map(|from| wire::AllowFrom { workloads: names(from) }),
             no_egress: policy.egress == spec::Egress::None,
-            hosts: policy.hosts,
+            host_aliases: policy.host_aliases,
         }
     }
 }
@@ -128,7 +128,7 @@ impl TryFrom<wire::NetworkPolicy> for spec::NetworkPolicy {
         Ok(spec::NetworkPolicy {
             allow_from: policy.allow_from.map(names).transpose()?,
             egress: if policy.no_egress { spec::Egress::None } else { spec::Egress::All },
-            hosts: policy.hosts,
+            host_aliases: policy.host_aliases,
         })
     }
 }
@@ -144,7 +144,7 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
         let migration = overrides_from_wire(spec.migration.unwrap_or_default(), "spec.migration.")?;
         let network = spec::NetworkPolicy::try_from(spec.network.unwrap_or_default())?;
         Ok(WorkloadSpec {
-            kind: enumerated::<wire::WorkloadKind, _>(spec.kind, "spec.kind")?,
+            kind: enumerated::<wire::WorkloadKind, _>(spec.kind, "spec.type")?,
             replicas: spec.replicas,
             template: template_from_wire(required(spec.template, "spec.template")?)?,
             migration: spec::MigrationPolicy { automatic, ..Default::default() }.with(&migration),
@@ -154,12 +154,12 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
             },
             checkpoint: spec.checkpoint.map(Into::into),
             update: spec.update.map(TryInto::try_into).transpose()?.unwrap_or_default(),
-            may_be_missing: spec.may_be_missing,
+            max_unavailable: spec.max_unavailable,
             job: spec.job.map(Into::into),
             cron: spec.cron.map(TryInto::try_into).transpose()?,
             allow_from: network.allow_from,
             egress: network.egress,
-            hosts: network.hosts,
+            host_aliases: network.host_aliases,
             session_affinity: session_affinity(spec.client_affinity),
             priority: spec.priority,
             autoscaling: spec.autoscaling.map(Into::into),
@@ -170,14 +170,14 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
 
 impl From<spec::CheckpointPolicy> for wire::CheckpointPolicy {
     fn from(policy: spec::CheckpointPolicy) -> Self {
-        wire::CheckpointPolicy { every_ms: millis(policy.every), keep: policy.keep }
+        wire::CheckpointPolicy { interval_ms: millis(policy.interval), keep: policy.keep }
     }
 }
 
 impl From<wire::CheckpointPolicy> for spec::CheckpointPolicy {
     fn from(policy: wire::CheckpointPolicy) -> Self {
         spec::CheckpointPolicy {
-            every: Duration::from_millis(policy.every_ms),
+            interval: Duration::from_millis(policy.interval_ms),
             keep: if policy.keep == 0 { spec::CheckpointPolicy::default_keep() } else { policy.keep },
         }
     }
@@ -230,13 +230,13 @@ impl From<Template> for wire::Template {
                 retries: template.restart.retries,
             }),
             stop_signal: template.stop_signal.unwrap_or_default(),
-            stop_grace_ms: Some(millis(template.stop_grace)),
+            termination_grace_period_ms: Some(millis(template.termination_grace_period)),
             node_selector: template.node_selector,
             affinity: (!dray_model::is_default(&template.affinity)).then(|| template.affinity.into()),
             topology_spread: template.topology_spread.into_iter().map(Into::into).collect(),
             tolerations: template.tolerations.into_iter().collect(),
             counted_resources: template.counted_resources,
-            share_processes: template.share_processes,
+            share_process_namespace: template.share_process_namespace,
         }
     }
 }
@@ -257,13 +257,15 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid>
             retries: restart.retries,
         },
         stop_signal: filled(template.stop_signal),
-        stop_grace: template.stop_grace_ms.map_or_else(Template::default_stop_grace, Duration::from_millis),
+        termination_grace_period: template
+            .termination_grace_period_ms
+            .map_or_else(Template::default_termination_grace_period, Duration::from_millis),
         affinity: template.affinity.unwrap_or_default().try_into()?,
         topology_spread: template.topology_spread.into_iter().map(Into::into).collect(),
         tolerations: template.tolerations.into_iter().collect(),
         counted_resources: template.counted_resources,
         node_selector: template.node_selector,
-        share_processes: template.share_processes,
+        share_process_namespace: template.share_process_namespace,
     })
 }
 
@@ -288,18 +290,20 @@ impl From<spec::Container> for wire::Container {
                 limits: Some(c.resources.limits.into()),
             }),
             volumes: c.volumes.into_iter().map(Into::into).collect(),
-            health: c.health.map(Into::into),
-            live: c.live.map(Into::into),
+            healthcheck: c.healthcheck.map(Into::into),
+            readiness_probe: c.readiness_probe.map(Into::into),
+            liveness_probe: c.liveness_probe.map(Into::into),
+            is_init: c.is_init,
             init: c.init,
-            awaited: c.awaited,
+            depends_on: c.depends_on,
             stdin: c.stdin,
             tty: c.tty,
             tmpfs: c.tmpfs.into_iter().map(Into::into).collect(),
-            pull_policy: wire::PullPolicy::from(c.pull_policy).into(),
-            open_files: c.limits.open_files,
-            shared_memory_bytes: c.limits.shared_memory.map(|size| size.0),
-            io_limits: Some(c.limits.io.into()),
-            security: Some(c.security.into()),
+            image_pull_policy: wire::PullPolicy::from(c.image_pull_policy).into(),
+            nofile: c.ulimits.nofile,
+            shm_size_bytes: c.shm_size.map(|size| size.0),
+            io_limits: Some(c.io_limits.into()),
+            security_context: Some(c.security_context.into()),
             files: c.files.into_iter().map(Into::into).collect(),
             host_paths: c.host_paths.into_iter().map(Into::into).collect(),
         }
@@ -324,20 +328,20 @@ impl TryFrom<wire::Container> for spec::Container {
                 limits: resources.limits.unwrap_or_default().into(),
             },
             volumes: c.volumes.into_iter().map(Into::into).collect(),
-            health: c.health.map(TryInto::try_into).transpose()?,
-            live: c.live.map(TryInto::try_into).transpose()?,
+            healthcheck: c.healthcheck.map(TryInto::try_into).transpose()?,
+            readiness_probe: c.readiness_probe.map(TryInto::try_into).transpose()?,
+            liveness_probe: c.liveness_probe.map(TryInto::try_into).transpose()?,
+            is_init: c.is_init,
             init: c.init,
-            awaited: c.awaited,
+            depends_on: c.depends_on,
             stdin: c.stdin,
             tty: c.tty,
             tmpfs: c.tmpfs.into_iter().map(Into::into).collect(),
-            pull_policy: enumerated::<wire::PullPolicy, _>(c.pull_policy, "pullPolicy")?,
-            limits: Limits {
-                open_files: c.open_files,
-                shared_memory: c.shared_memory_bytes.map(MemoryBytes),
-                io: c.io_limits.unwrap_or_default().into(),
-            },
-            security: c.security.unwrap_or_default().into(),
+            image_pull_policy: enumerated::<wire::PullPolicy, _>(c.image_pull_policy, "imagePullPolicy")?,
+            ulimits: Ulimits { nofile: c.nofile },
+            shm_size: c.shm_size_bytes.map(MemoryBytes),
+            io_limits: c.io_limits.unwrap_or_default().into(),
+            security_context: c.security_context.unwrap_or_default().into(),
             files: super::each(c.files)?,
             host_paths: c.host_paths.into_iter().map(Into::into).collect(),
         })
@@ -364,8 +368,8 @@ impl From<spec::VolumeMount> for wire::VolumeMount {
             from_image: volume.from_image,
             read_only: volume.read_only,
             size_bytes: volume.size.0,
-            copies: volume.copies,
-            copy_every_ms: millis(volume.copy_every),
+            replicas: volume.replicas,
+            replication_interval_ms: millis(volume.replication_interval),
             max_lag_ms: volume.max_lag.map(millis),
             reserve_bytes: volume.reserve.map(|reserve| reserve.0),
         }
@@ -384,8 +388,15 @@ impl From<wire::VolumeMount> for spec::VolumeMount {
             from_image: volume.from_image,
             read_only: volume.read_only,
             size,
-            copies: if volume.copies == 0 { spec::VolumeMount::default_copies() } else { volume.copies },
-            copy_every: duration(volume.copy_every_ms, spec::VolumeMount::default_copy_every()),
+            replicas: if volume.replicas == 0 {
+                spec::VolumeMount::default_replicas()
+            } else {
+                volume.replicas
+            },
+            replication_interval: duration(
+                volume.replication_interval_ms,
+                spec::VolumeMount::default_replication_interval(),
+            ),
             max_lag: volume.max_lag_ms.map(Duration::from_millis),
             reserve: volume.reserve_bytes.map(MemoryBytes),
         }
@@ -442,23 +453,23 @@ mod tests {
     fn sample() -> WorkloadSpec {
         serde_json::from_value(serde_json::json!({
             "kind": "service", "replicas": 0, "onNodeLoss": "wait",
-            "mayBeMissing": 1,
+            "maxUnavailable": 1,
             "allowFrom": ["web", "node"], "egress": "none", "sessionAffinity": "clientIP", "unreadyFallback": true,
-            "hosts": {"db": "shop-db"},
-            "update": {"atOnce": 2, "minReady": "0s", "deadline": "5s", "onFailure": "pause"},
+            "hostAliases": {"db": "shop-db"},
+            "update": {"parallelism": 2, "minReady": "0s", "progressDeadline": "5s", "onFailure": "pause"},
             "migration": {"mode": "precopy", "timeout": "5s", "downtimeBudget": "250ms", "onTimeout": "force", "verify": "contents",
                 "bandwidth": "50Mi"},
             "template": {
-                "stopGrace": "0s", "stopSignal": "INT", "nodeSelector": {"disk": "ssd"},
+                "terminationGracePeriod": "0s", "stopSignal": "INT", "nodeSelector": {"disk": "ssd"},
                 "restart": {"mode": "onFailure", "backoff": "2s", "retries": 5},
                 "containers": [{"name": "main", "image": "redis:7", "user": "1:2", "workingDir": "/x",
                     "env": [{"name": "A", "value": ""}], "ports": [{"port": 53, "protocol": "udp", "publish": 5353}],
-                    "volumes": [{"name": "data", "mountPath": "/data", "size": "1Gi", "copies": 2, "copyEvery": "10s"}],
+                    "volumes": [{"name": "data", "mountPath": "/data", "size": "1Gi", "replicas": 2, "replicationInterval": "10s"}],
                     "hostPaths": [{"path": "/srv/x", "mountPath": "/x", "readOnly": true}],
-                    "health": {"probe": {"check": {"http": {"port": 80, "path": "/x", "scheme": "https"}},
-                        "every": "5s", "timeout": "1s", "failures": 5, "starting": "0s"}},
-                    "live": {"check": {"exec": {"command": ["true"]}}, "every": "10s", "timeout": "2s", "failures": 3,
-                        "starting": "1m"},
+                    "healthcheck": {"probe": {"check": {"http": {"port": 80, "path": "/x", "scheme": "https"}},
+                        "interval": "5s", "timeout": "1s", "failureThreshold": 5, "startPeriod": "0s"}},
+                    "livenessProbe": {"check": {"exec": {"command": ["true"]}}, "interval": "10s", "timeout": "2s", "failureThreshold": 3,
+                        "startPeriod": "1m"},
                     "resources": {"requests": {"cpu": "100m"}, "limits": {"memory": "64Mi", "pids": 5}}}],
             },
         }))
@@ -478,7 +489,7 @@ mod tests {
         let template = wire::WorkloadSpec::from(sample())
             .template
             .map(|template| wire::Template { restart: None, ..template });
-        let job = Some(wire::JobPolicy { completions: 3, deadline_ms: 5000, ..Default::default() });
+        let job = Some(wire::JobPolicy { completions: 3, active_deadline_ms: 5000, ..Default::default() });
         let cron = Some(wire::CronPolicy { schedule: "@daily".into(), ..Default::default() });
         let wire = wire::WorkloadSpec { kind, replicas: 1, template, job, cron, ..Default::default() };
         let spec = checked_workload("nightly", &Labels::new(), Some(wire)).unwrap();

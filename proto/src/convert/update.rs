@@ -15,9 +15,9 @@ impl From<UpdatePolicy> for wire::UpdatePolicy {
             OnFailure::Pause => wire::OnFailure::Pause,
         };
         wire::UpdatePolicy {
-            at_once: policy.at_once,
+            parallelism: policy.parallelism,
             min_ready_ms: Some(millis(policy.min_ready)),
-            deadline_ms: millis(policy.deadline),
+            progress_deadline_ms: millis(policy.progress_deadline),
             on_failure: on_failure.into(),
             order: wire::Order::from(policy.order).into(),
         }
@@ -37,9 +37,9 @@ impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
             }
         };
         Ok(UpdatePolicy {
-            at_once: if policy.at_once == 0 { default.at_once } else { policy.at_once },
+            parallelism: if policy.parallelism == 0 { default.parallelism } else { policy.parallelism },
             min_ready: policy.min_ready_ms.map_or(default.min_ready, Duration::from_millis),
-            deadline: duration(policy.deadline_ms, default.deadline),
+            progress_deadline: duration(policy.progress_deadline_ms, default.progress_deadline),
             on_failure,
             order: enumerated::<wire::Order, _>(policy.order, "spec.update.order")?,
         })

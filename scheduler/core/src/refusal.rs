@@ -201,7 +201,7 @@ pub enum Refusal {
     },
     /// The user said so.
     #[error(
-        "task {task} isn't moved by itself: its workload says `mayBeMissing: {may_be_missing}`{}; `clusterctl migrate` moves it \
+        "task {task} isn't moved by itself: its workload says `disruptionBudget.maxUnavailable: {max_unavailable}`{}; `clusterctl migrate` moves it \
          all the same",
         if *missing == 0 { String::new() } else { format!(" (not ready now: {missing})") }
     )]
@@ -209,7 +209,7 @@ pub enum Refusal {
         /// The task.
         task: TaskId,
         /// How many tasks of its workload may be missing.
-        may_be_missing: u32,
+        max_unavailable: u32,
         /// How many are.
         missing: u32,
     },

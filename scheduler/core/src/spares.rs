@@ -6,7 +6,7 @@ use dray_model::ids::WorkloadName;
 use dray_model::{Desired, Task, Workload};
 use std::collections::BTreeMap;
 
-/// What is left of each workload's `mayBeMissing`, once the steps planned so far are done.
+/// What is left of each workload's `disruptionBudget`, once the steps planned so far are done.
 #[derive(Clone)]
 pub(crate) struct Spares<'a> {
     state: &'a State,
@@ -37,7 +37,7 @@ impl<'a> Spares<'a> {
 
 /// How many more tasks of a workload may be missing.
 fn spare(state: &State, workload: &Workload) -> u32 {
-    let Some(may_be_missing) = workload.spec.may_be_missing else { return u32::MAX };
+    let Some(may_be_missing) = workload.spec.max_unavailable else { return u32::MAX };
     serving(state, workload).saturating_sub(promised(workload).saturating_sub(may_be_missing))
 }
 
@@ -47,14 +47,14 @@ fn spare(state: &State, workload: &Workload) -> u32 {
 /// When too many tasks of its workload are missing, for other reasons than a move.
 pub(crate) fn check_serving(state: &State, task: &Task) -> Result<(), Refusal> {
     let Some(workload) = state.workload(&task.id.workload) else { return Ok(()) };
-    let Some(may_be_missing) = workload.spec.may_be_missing else { return Ok(()) };
+    let Some(max_unavailable) = workload.spec.max_unavailable else { return Ok(()) };
     let moves = |task: &&Task| task.migration.is_some() && task.observed.is_ready();
     let moving = u32::try_from(state.wanted_of(workload).filter(moves).count()).unwrap_or(u32::MAX);
     let missing = promised(workload).saturating_sub(serving(state, workload).saturating_add(moving));
-    if missing < may_be_missing || !serves(state, task) {
+    if missing < max_unavailable || !serves(state, task) {
         return Ok(());
     }
-    Err(Refusal::MustServe { task: task.id.clone(), may_be_missing, missing })
+    Err(Refusal::MustServe { task: task.id.clone(), max_unavailable, missing })
 }
 
 /// How many tasks a workload has when nothing is amiss, without those that an update adds.

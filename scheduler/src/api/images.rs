@@ -215,7 +215,8 @@ pub(super) fn unable(status: &Status, node: &NodeName) -> Status {
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some((node, _)) = receiver(state) else { return warnings };
-    for container in template.containers.iter().filter(|container| container.pull_policy != PullPolicy::Never)
+    for container in
+        template.containers.iter().filter(|container| container.image_pull_policy != PullPolicy::Never)
     {
         let reference = container.image.clone();
         if state.image(&reference).is_none() {

@@ -49,7 +49,7 @@ impl Api {
             let answer = answer.unwrap_or_default();
             warnings.extend(answer.warnings);
             violations.extend(answer.violations.into_iter().map(|found| Violation {
-                field: format!("spec.template.containers[{i}].{}", found.field),
+                field: format!("{}.{}", template.container_path(i), found.field),
                 problem: found.problem,
             }));
         }

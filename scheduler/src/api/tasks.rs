@@ -226,7 +226,7 @@ fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
         wire::ContainerStatus {
             name: container.name.clone(),
             image: container.image.clone(),
-            init: container.init,
+            init: container.is_init,
             ..said.cloned().map(Into::into).unwrap_or_default()
         }
     };

@@ -21,7 +21,7 @@ pub fn redis(replicas: u32, timeout: &str) -> String {
 kind: Workload
 metadata: {{ name: redis }}
 spec:
-  kind: service
+  type: service
   replicas: {replicas}
   template:
     containers:
@@ -30,7 +30,7 @@ spec:
         resources:
           requests: {{ cpu: 50m, memory: 32Mi }}
           limits: {{ memory: 128Mi, pids: 64 }}
-    stopGrace: 1s
+    terminationGracePeriod: 1s
   migration: {{ timeout: {timeout} }}
 "
     )
@@ -45,7 +45,7 @@ pub fn shell(name: &str, replicas: u32, script: &str) -> String {
 kind: Workload
 metadata: {{ name: {name}, labels: {{ app: {name} }} }}
 spec:
-  kind: service
+  type: service
   replicas: {replicas}
   template:
     containers:
@@ -57,7 +57,7 @@ spec:
           requests: {{ cpu: 10m, memory: 8Mi }}
           limits: {{ memory: 64Mi, pids: 32 }}
     restart: {{ backoff: 200ms, backoffMax: 2s }}
-    stopGrace: 1s
+    terminationGracePeriod: 1s
   migration: {{ timeout: 20s }}
 "
     )
@@ -74,8 +74,8 @@ pub fn python(name: &str, program: &str) -> String {
 kind: Workload
 metadata: {{ name: {name} }}
 spec:
-  kind: service
-  template: {{ stopGrace: 0s, containers: [{container}] }}
+  type: service
+  template: {{ terminationGracePeriod: 0s, containers: [{container}] }}
   migration: {{ downtimeBudget: 5s }}
 "
     )
@@ -90,7 +90,7 @@ pub fn load(name: &str, replicas: u32, arguments: &[&str], memory_mib: u64, migr
 kind: Workload
 metadata: {{ name: {name} }}
 spec:
-  kind: service
+  type: service
   replicas: {replicas}
   template:
     containers:
@@ -101,7 +101,7 @@ spec:
         resources:
           requests: {{ cpu: 50m, memory: 32Mi }}
           limits: {{ memory: {memory_mib}Mi, pids: 64 }}
-    stopGrace: 1s
+    terminationGracePeriod: 1s
   migration: {migration}
 "
     )

@@ -138,9 +138,8 @@ fn manifest(program: Program<'_>) -> Result<String> {
         container["volumes"] = json!([{ "name": "data", "mountPath": volume }]);
     }
     let mut spec = json!({
-        "kind": "service",
         "replicas": 1,
-        "template": { "containers": [container], "restart": { "mode": "never" }, "stopGrace": "1s" },
+        "template": { "containers": [container], "restart": { "mode": "never" }, "terminationGracePeriod": "1s" },
     });
     if !budget.is_empty() {
         spec["migration"] = json!({ "downtimeBudget": budget, "timeout": "1m", "onTimeout": "force" });

@@ -351,7 +351,7 @@ fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
         // Its loss policy decides at random, so there often is a second copy.
         let copies = if loss == "restart" { 2 } else { 1 };
         let max_lag = (copies > 1).then(|| format!("{}s", MAX_LAG.as_secs()));
-        let volume = |name| serde_json::json!({"name": name, "mountPath": format!("/{name}"), "copies": copies, "copyEvery": "5s", "maxLag": max_lag});
+        let volume = |name| serde_json::json!({"name": name, "mountPath": format!("/{name}"), "replicas": copies, "replicationInterval": "5s", "maxLag": max_lag});
         let volume = serde_json::json!([volume("data"), volume("wal")]);
         spec.template.containers[0].volumes = serde_json::from_value(volume).expect("valid volumes");
     }
@@ -368,17 +368,18 @@ fn job(version: u64) -> Op {
     spec.template.containers[0].resources = Default::default();
     spec.kind = WorkloadKind::Job;
     spec.update = Default::default();
-    spec.job = Some(JobPolicy { completions: 3, parallelism: 2, deadline: None, keep_for: None });
+    spec.job =
+        Some(JobPolicy { completions: 3, parallelism: 2, active_deadline: None, ttl_after_finished: None });
     let spec = Box::new(spec.completed());
     Op::ApplyWorkload { name: workload(JOB), labels: Labels::new(), spec, etag: None }
 }
 
 /// Who is to come back from a checkpoint has some.
 fn spec(replicas: u32, version: u64, loss: &str) -> WorkloadSpec {
-    let policy = (loss == "restore").then(|| serde_json::json!({"every": "5s", "keep": 2}));
+    let policy = (loss == "restore").then(|| serde_json::json!({"interval": "5s", "keep": 2}));
     let update = match version % 2 {
         0 => serde_json::json!({}),
-        _ => serde_json::json!({"minReady": "2s", "deadline": "30s"}),
+        _ => serde_json::json!({"minReady": "2s", "progressDeadline": "30s"}),
     };
     serde_json::from_value(serde_json::json!({
         "kind": "service", "replicas": replicas,

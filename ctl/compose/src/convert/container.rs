@@ -30,6 +30,7 @@ const PLAIN_KEYS: &[(&str, &str, Unit)] = &[
     ("user", "user", units::text),
     ("stdin_open", "stdin", units::flag),
     ("tty", "tty", units::flag),
+    ("init", "init", units::flag),
     ("cpus", "resources.limits.cpu", units::cpus),
     ("mem_limit", "resources.limits.memory", units::bytes),
     ("pids_limit", "resources.limits.pids", units::limit),
@@ -39,15 +40,15 @@ const PLAIN_KEYS: &[(&str, &str, Unit)] = &[
     ("deploy.resources.limits.pids", "resources.limits.pids", units::limit),
     ("deploy.resources.reservations.cpus", "resources.requests.cpu", units::cpus),
     ("deploy.resources.reservations.memory", "resources.requests.memory", units::bytes),
-    ("shm_size", "limits.sharedMemory", units::bytes),
-    ("read_only", "security.readOnlyRoot", units::flag),
-    ("cap_add", "security.addCapabilities", units::capabilities),
-    ("cap_drop", "security.dropCapabilities", units::capabilities),
+    ("shm_size", "shmSize", units::bytes),
+    ("read_only", "securityContext.readOnlyRootFilesystem", units::flag),
+    ("cap_add", "securityContext.capabilities.add", units::capabilities),
+    ("cap_drop", "securityContext.capabilities.drop", units::capabilities),
 ];
 
 const PULL_POLICIES: [(&str, &str); 8] = [
-    ("missing", "ifMissing"),
-    ("if_not_present", "ifMissing"),
+    ("missing", "ifNotPresent"),
+    ("if_not_present", "ifNotPresent"),
     ("never", "never"),
     ("build", "never"),
     ("always", "always"),
@@ -75,11 +76,11 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     if let Some(written) = node.find("build") {
         let always = node.text_at("pull_policy")? == Some("build");
         cx.builds.push(Build { always, ..build(written, image.text()?)? });
-        to.set("pullPolicy", written.with_text("never"));
+        to.set("imagePullPolicy", written.with_text("never"));
     } else if let Some(policy) = node.find("pull_policy") {
         let word =
             if policy.text()?.starts_with("every_") { "always" } else { policy.choice(&PULL_POLICIES)? };
-        to.set("pullPolicy", policy.with_text(word));
+        to.set("imagePullPolicy", policy.with_text(word));
     }
     Ok(())
 }
@@ -145,16 +146,16 @@ fn plain_keys(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
 
 fn open_files(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let hard: Unit = |limit| units::limit(limit.find("hard").unwrap_or(limit));
-    carry(service.node, to, &[("ulimits.nofile", "limits.openFiles", hard)])
+    carry(service.node, to, &[("ulimits.nofile", "ulimits.nofile", hard)])
 }
 
 /// A task changes its node, so a device's path means nothing. The limits apply to the volumes instead.
 fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let table: [(&str, &str, Unit); 4] = [
-        ("device_read_bps", "limits.io.readBps", units::bytes),
-        ("device_write_bps", "limits.io.writeBps", units::bytes),
-        ("device_read_iops", "limits.io.readIops", units::limit),
-        ("device_write_iops", "limits.io.writeIops", units::limit),
+        ("device_read_bps", "ioLimits.readBps", units::bytes),
+        ("device_write_bps", "ioLimits.writeBps", units::bytes),
+        ("device_read_iops", "ioLimits.readIops", units::limit),
+        ("device_write_iops", "ioLimits.writeIops", units::limit),
     ];
     for (key, field, unit) in table {
         let [first, others @ ..] = service.node.items_at(&format!("blkio_config.{key}"))? else { continue };
@@ -174,7 +175,7 @@ fn security_options(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
     for option in service.node.items_at("security_opt")? {
         match option.text()?.split_once([':', '=']).unwrap_or((option.text()?, "true")) {
             ("no-new-privileges", value) => {
-                to.set("security.noNewPrivileges", units::flag(&option.with_text(value))?)
+                to.set("securityContext.noNewPrivileges", units::flag(&option.with_text(value))?)
             }
             (_, "unconfined" | "disable") => {
                 cx.report.note(option, "left out: all containers are confined in the same way")
@@ -227,7 +228,10 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
             return Ok(());
         }
     };
-    to.set("health", command.map_or_else(|| Ok(check.with_text("none")), |command| probe(check, command))?);
+    to.set(
+        "healthcheck",
+        command.map_or_else(|| Ok(check.with_text("none")), |command| probe(check, command))?,
+    );
     Ok(())
 }
 
@@ -255,14 +259,14 @@ fn probe(check: &Node, command: Node) -> Result<Node> {
     let every = interval.max(timeout.unwrap_or_default());
     let mut probe = check.with_keys(&[]);
     probe.set("exec.command", command);
-    probe.set("every", units::with_time(check, every));
+    probe.set("interval", units::with_time(check, every));
     probe.set("timeout", units::with_time(check, timeout.unwrap_or(HEALTH_TIME).min(every)));
     probe.set(
-        "starting",
+        "startPeriod",
         units::with_time(check, time("start_period")?.unwrap_or_default().max(STARTING_MIN)),
     );
     if let Some(retries @ 1..) = check.find("retries").map(Node::number).transpose()? {
-        probe.set("failures", check.with_plain(retries.min(FAILURES_MAX)));
+        probe.set("failureThreshold", check.with_plain(retries.min(FAILURES_MAX)));
     }
     Ok(probe)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 pub(super) const STEPS: &[Step] = &[kind, update, restart, stop, placement];
 
-/// The `atOnce` that replaces all tasks together.
+/// The `parallelism` that replaces all tasks together.
 const ALL_AT_ONCE: u64 = 10_000;
 
 fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
@@ -21,7 +21,7 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
         _ if service.ends => "job",
         kind => kind,
     };
-    spec.set("kind", node.with_text(kind));
+    spec.set("type", node.with_text(kind));
     if let Some(replicas) = node.find("deploy.replicas").or(node.find("scale")) {
         for field in if kind == "job" { &["job.completions", "job.parallelism"][..] } else { &["replicas"] } {
             spec.set(field, units::number(replicas)?);
@@ -48,7 +48,7 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
         config,
         spec,
         &[
-            ("parallelism", "update.atOnce", at_once),
+            ("parallelism", "update.parallelism", at_once),
             ("order", "update.order", order),
             ("failure_action", "update.onFailure", action),
         ],
@@ -60,7 +60,7 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
     let policy = match (node.find("deploy.restart_policy"), node.find("restart")) {
         (Some(policy), _) => long_restart(policy)?,
         (None, Some(word)) => short_restart(word)?,
-        (None, None) if spec.text_at("kind")? == Some("job") => node.with_keys(&[("mode", "never")]),
+        (None, None) if spec.text_at("type")? == Some("job") => node.with_keys(&[("mode", "never")]),
         // Docker wouldn't restart it. But here a container is also stopped when it is unhealthy, and must come back then.
         (None, None) if node.find("healthcheck.test").is_some() => node.with_keys(&[("mode", "always")]),
         (None, None) => node.with_keys(&[("mode", "onFailure")]),
@@ -116,7 +116,7 @@ fn stop(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
         spec,
         &[
             ("stop_signal", "template.stopSignal", units::text),
-            ("stop_grace_period", "template.stopGrace", units::time),
+            ("stop_grace_period", "template.terminationGracePeriod", units::time),
         ],
     )
 }

@@ -55,7 +55,6 @@ const LEFT_OUT: Reasons = &[
         "all tasks have IPv4 addresses of the cluster's one network",
     ),
     ("service", "logging", "Dray keeps the logs itself; read them with `clusterctl logs`"),
-    ("service", "init", "the container's own program is its first process"),
     ("service", "platform", "images are pulled for the processor of the nodes"),
     ("service", "dns dns_opt dns_search domainname", "tasks ask the resolvers of their node"),
     (

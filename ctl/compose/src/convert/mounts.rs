@@ -235,7 +235,7 @@ pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
 
 fn add_tmpfs(mount: &Node, to: &mut Node) -> Result {
     if mount.text_at("target")? == Some("/dev/shm") {
-        return carry(mount, to, &[("tmpfs.size", "limits.sharedMemory", units::bytes)]);
+        return carry(mount, to, &[("tmpfs.size", "shmSize", units::bytes)]);
     }
     let mut tmpfs = mount.with_keys(&[]);
     carry(mount, &mut tmpfs, &[("target", "mountPath", units::text), ("tmpfs.size", "size", units::bytes)])?;

@@ -1,5 +1,5 @@
 //! Converts networks. A cluster has one network, so those of a project become rules: who may connect (`allowFrom`), who reaches the
-//! outside (`egress`), and what names mean (`hosts`).
+//! outside (`egress`), and what names mean (`hostAliases`).
 
 use super::{Context, Group, Service, is_external, legal};
 use crate::node::Node;
@@ -54,7 +54,7 @@ fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     }
 }
 
-/// Adds the names of all services in these networks to `hosts`, and returns their workloads.
+/// Adds the names of all services in these networks to `hostAliases`, and returns their workloads.
 fn name_peers<'g>(
     own: &BTreeSet<&str>,
     groups: &'g [Group<'_>],
@@ -114,6 +114,6 @@ fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> 
 
 fn add_host(spec: &mut Node, name: &str, meaning: Node) {
     if !name.is_empty() {
-        *spec.slot("hosts").slot(&name.to_lowercase()) = meaning;
+        *spec.slot("hostAliases").slot(&name.to_lowercase()) = meaning;
     }
 }

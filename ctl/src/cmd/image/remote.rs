@@ -98,7 +98,7 @@ pub(crate) async fn ensure(
 ) -> anyhow::Result<()> {
     let if_missing = match policy {
         PullPolicy::Never => return Ok(()),
-        PullPolicy::IfMissing => true,
+        PullPolicy::IfNotPresent => true,
         PullPolicy::Always => false,
     };
     let request = PullRequest { reference: image.into(), if_missing, ..PullRequest::default() };

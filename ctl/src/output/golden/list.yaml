@@ -9,7 +9,7 @@ items:
       app: redis
       tier: cache
   spec:
-    kind: service
+    type: service
     replicas: 3
     template:
       containers:
@@ -31,7 +31,7 @@ items:
         mode: always
         backoff: 1s
         backoffMax: 1m
-      stopGrace: 10s
+      terminationGracePeriod: 10s
     migration:
       mode: auto
       downtimeBudget: 100ms
@@ -40,7 +40,7 @@ items:
       automatic: true
     update:
       order: stopFirst
-      atOnce: 1
+      parallelism: 1
       minReady: 10s
       deadline: 10m
       onFailure: rollback
@@ -345,7 +345,7 @@ items:
     imageDigest: sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c
     base: redis-0-41
     spec:
-      kind: service
+      type: service
       replicas: 3
       template:
         containers:
@@ -367,7 +367,7 @@ items:
           mode: always
           backoff: 1s
           backoffMax: 1m
-        stopGrace: 10s
+        terminationGracePeriod: 10s
       migration:
         mode: auto
         downtimeBudget: 100ms
@@ -376,7 +376,7 @@ items:
         automatic: true
       update:
         order: stopFirst
-        atOnce: 1
+        parallelism: 1
         minReady: 10s
         deadline: 10m
         onFailure: rollback
@@ -413,7 +413,7 @@ items:
     imageDigest: sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c
     base: redis-0-41
     spec:
-      kind: service
+      type: service
       replicas: 3
       template:
         containers:
@@ -435,7 +435,7 @@ items:
           mode: always
           backoff: 1s
           backoffMax: 1m
-        stopGrace: 10s
+        terminationGracePeriod: 10s
       migration:
         mode: auto
         downtimeBudget: 100ms
@@ -444,7 +444,7 @@ items:
         automatic: true
       update:
         order: stopFirst
-        atOnce: 1
+        parallelism: 1
         minReady: 10s
         deadline: 10m
         onFailure: rollback
@@ -469,7 +469,7 @@ items:
     imageDigest: sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c
     base: redis-0-41
     spec:
-      kind: service
+      type: service
       replicas: 3
       template:
         containers:
@@ -491,7 +491,7 @@ items:
           mode: always
           backoff: 1s
           backoffMax: 1m
-        stopGrace: 10s
+        terminationGracePeriod: 10s
       migration:
         mode: auto
         downtimeBudget: 100ms
@@ -500,7 +500,7 @@ items:
         automatic: true
       update:
         order: stopFirst
-        atOnce: 1
+        parallelism: 1
         minReady: 10s
         deadline: 10m
         onFailure: rollback

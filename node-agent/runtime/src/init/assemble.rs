@@ -16,7 +16,7 @@ use rustix::mount::{
 use thiserror::Error;
 
 use super::paths::{Kind, Links, open, open_or_make};
-use crate::bundle::{Bundle, SeedFile};
+use crate::bundle::{Bundle, SeedContent, SeedFile};
 use crate::mounts::{KernelFs, is_reserved};
 use crate::rootfs::{Rootfs, Step, What, attribute_flags, set_data, set_read_only};
 use crate::shim::state::{Backing, External};
@@ -144,8 +144,11 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError
         // Reopened through the descriptor that was resolved within the root. The node's /proc is still there.
         let path = format!("/proc/self/fd/{}", place.as_raw_fd());
         let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;
-        open.write_all(file.content.as_bytes())?;
-        open.set_permissions(Permissions::from_mode(file.mode))
+        let mode = match &file.content {
+            SeedContent::Text(text) => open.write_all(text.as_bytes()).map(|()| 0o644)?,
+            SeedContent::Executable(source) => open.write_all(&std::fs::read(source)?).map(|()| 0o755)?,
+        };
+        open.set_permissions(Permissions::from_mode(mode))
     };
     write().map_err(failed("write", &file.path))
 }

@@ -15,36 +15,38 @@ const FAILURES_MAX: u32 = 100;
 const TEXT_MAX: usize = 1024;
 
 pub(super) fn check_health(found: &mut Findings, path: &str, container: &Container) {
-    if let Some(Health::Probe(probe)) = &container.health {
-        check_probe(found, &format!("{path}.health"), probe);
+    if let Some(Health::Probe(probe)) = &container.healthcheck {
+        check_probe(found, &format!("{path}.healthcheck"), probe);
     }
-    if let Some(probe) = &container.live {
-        check_probe(found, &format!("{path}.live"), probe);
+    for (field, probe) in
+        [("readinessProbe", &container.readiness_probe), ("livenessProbe", &container.liveness_probe)]
+    {
+        probe.iter().for_each(|probe| check_probe(found, &format!("{path}.{field}"), probe));
     }
 }
 
 fn check_probe(found: &mut Findings, path: &str, probe: &Probe) {
     check_question(found, path, &probe.check);
-    check_duration(found, &format!("{path}.every"), probe.every, EVERY_MIN, HOUR);
-    let longer = probe.timeout > probe.every;
+    check_duration(found, &format!("{path}.interval"), probe.interval, EVERY_MIN, HOUR);
+    let longer = probe.timeout > probe.interval;
     found.check(
         !longer,
         format!("{path}.timeout"),
         format!(
-            "{} is longer than every ({})",
+            "{} is longer than the interval ({})",
             humantime::format_duration(probe.timeout),
-            humantime::format_duration(probe.every)
+            humantime::format_duration(probe.interval)
         ),
     );
     if !longer {
         check_duration(found, &format!("{path}.timeout"), probe.timeout, TIMEOUT_MIN, HOUR);
     }
     found.check(
-        (1..=FAILURES_MAX).contains(&probe.failures),
-        format!("{path}.failures"),
-        format!("{} is out of range: use 1 to {FAILURES_MAX}", probe.failures),
+        (1..=FAILURES_MAX).contains(&probe.failure_threshold),
+        format!("{path}.failureThreshold"),
+        format!("{} is out of range: use 1 to {FAILURES_MAX}", probe.failure_threshold),
     );
-    check_duration(found, &format!("{path}.starting"), probe.starting, Duration::ZERO, 24 * HOUR);
+    check_duration(found, &format!("{path}.startPeriod"), probe.start_period, Duration::ZERO, 24 * HOUR);
 }
 
 fn check_question(found: &mut Findings, path: &str, check: &Check) {

@@ -14,8 +14,8 @@ const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
     let (kind, ends) = (spec.kind, spec.kind.ends());
-    found.check(spec.job.is_none() || ends, "spec.job", "is only for `kind: job` and `kind: cron`");
-    found.check(spec.cron.is_none() || kind == WorkloadKind::Cron, "spec.cron", "is only for `kind: cron`");
+    found.check(spec.job.is_none() || ends, "spec.job", "is only for `type: job` and `type: cron`");
+    found.check(spec.cron.is_none() || kind == WorkloadKind::Cron, "spec.cron", "is only for `type: cron`");
     found.check(
         spec.cron.is_some() || kind != WorkloadKind::Cron,
         "spec.cron",
@@ -24,14 +24,14 @@ pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
     if let Some(job) = spec.job.as_ref().filter(|_| ends) {
         check_job(found, job, spec.replicas);
     }
-    let is_deleted = spec.job.as_ref().is_some_and(|job| job.keep_for.is_some());
+    let is_deleted = spec.job.as_ref().is_some_and(|job| job.ttl_after_finished.is_some());
     found.check(
         !is_deleted || spec.cron.is_none(),
-        "spec.job.keepFor",
+        "spec.job.ttlAfterFinished",
         "would end the schedule: of a `cron` workload only the last run is kept anyway",
     );
     if let Some(cron) = &spec.cron {
-        check_duration(found, "spec.cron.startWithin", cron.start_within, SECOND, 30 * DAY);
+        check_duration(found, "spec.cron.startingDeadline", cron.starting_deadline, SECOND, 30 * DAY);
     }
     found.check(
         kind != WorkloadKind::Daemon || spec.replicas == 1,
@@ -57,11 +57,11 @@ fn check_job(found: &mut Findings, job: &JobPolicy, replicas: u32) {
         "spec.replicas",
         "a job has `job: { completions: ... }` instead",
     );
-    if let Some(deadline) = job.deadline {
-        check_duration(found, "spec.job.deadline", deadline, SECOND, YEAR);
+    if let Some(deadline) = job.active_deadline {
+        check_duration(found, "spec.job.activeDeadline", deadline, SECOND, YEAR);
     }
-    if let Some(keep_for) = job.keep_for {
-        check_duration(found, "spec.job.keepFor", keep_for, Duration::ZERO, YEAR);
+    if let Some(ttl_after_finished) = job.ttl_after_finished {
+        check_duration(found, "spec.job.ttlAfterFinished", ttl_after_finished, Duration::ZERO, YEAR);
     }
 }
 
@@ -78,8 +78,8 @@ fn check_interruptions(found: &mut Findings, spec: &WorkloadSpec) {
         "a task with volumes can only start where its volumes are free: use `stopFirst`",
     );
     found.check(
-        spec.may_be_missing != Some(0) || starts_first || spec.kind.ends(),
-        "spec.mayBeMissing",
+        spec.max_unavailable != Some(0) || starts_first || spec.kind.ends(),
+        "spec.disruptionBudget.maxUnavailable",
         "0 means that no task could ever be replaced: use 1, or `update: { order: startFirst }`",
     );
 }
@@ -125,7 +125,7 @@ mod tests {
             ("job", json!({}), None),
             ("job", json!({"replicas": 5, "job": {"completions": 5, "parallelism": 2}}), None),
             ("cron", json!({"cron": nightly}), None),
-            ("service", json!({"update": {"order": "startFirst"}, "mayBeMissing": 0}), None),
+            ("service", json!({"update": {"order": "startFirst"}, "maxUnavailable": 0}), None),
             ("service", json!({"job": {}}), Some("spec.job")),
             ("job", json!({"cron": nightly}), Some("spec.cron")),
             ("cron", json!({}), Some("spec.cron")),
@@ -134,8 +134,12 @@ mod tests {
             ("job", json!({"replicas": 3}), None),
             ("job", json!({"replicas": 3, "job": {"completions": 5}}), Some("spec.replicas")),
             ("job", json!({"job": {"parallelism": 0}}), Some("spec.job.parallelism")),
-            ("job", json!({"job": {"deadline": "0s"}}), Some("spec.job.deadline")),
-            ("cron", json!({"cron": nightly, "job": {"keepFor": "1h"}}), Some("spec.job.keepFor")),
+            ("job", json!({"job": {"activeDeadline": "0s"}}), Some("spec.job.activeDeadline")),
+            (
+                "cron",
+                json!({"cron": nightly, "job": {"ttlAfterFinished": "1h"}}),
+                Some("spec.job.ttlAfterFinished"),
+            ),
             ("daemon", json!({"replicas": 3}), Some("spec.replicas")),
             ("daemon", json!({"update": {"order": "startFirst"}}), Some("spec.update.order")),
             (
@@ -143,7 +147,7 @@ mod tests {
                 json!({"update": {"order": "startFirst"}, "template": volumes}),
                 Some("spec.update.order"),
             ),
-            ("service", json!({"mayBeMissing": 0}), Some("spec.mayBeMissing")),
+            ("service", json!({"maxUnavailable": 0}), Some("spec.disruptionBudget.maxUnavailable")),
         ] {
             assert_eq!(fields(kind, more.clone()).first().map(String::as_str), field, "{kind} {more}");
         }

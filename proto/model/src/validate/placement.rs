@@ -36,7 +36,7 @@ pub(super) fn check_placement(found: &mut Findings, name: &str, spec: &WorkloadS
         );
     }
     if let Some(autoscaling) = &spec.autoscaling {
-        found.check(spec.kind == WorkloadKind::Service, "spec.autoscaling", "is only for `kind: service`");
+        found.check(spec.kind == WorkloadKind::Service, "spec.autoscaling", "is only for `type: service`");
         check_autoscaling(found, autoscaling);
     }
 }

@@ -2,10 +2,10 @@
 
 use super::{Findings, MEMORY_MAX, mount_path_problem};
 use crate::resources::MemoryBytes;
-use crate::sandbox::Security;
+use crate::sandbox::SecurityContext;
 use crate::spec::Container;
 
-/// The range of `limits.openFiles`. A move needs some descriptors in each process; the kernel takes no more than 2^30.
+/// The range of `ulimits.nofile`. A move needs some descriptors in each process; the kernel takes no more than 2^30.
 const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
 /// The lowest I/O limits. Below them one request waits for seconds, during which its process can't be frozen or killed.
 const IO_BPS_MIN: MemoryBytes = MemoryBytes(1 << 20);
@@ -39,18 +39,18 @@ const REFUSED: [(&str, &str); 4] = [
 ];
 
 pub(super) fn check_sandbox(found: &mut Findings, path: &str, container: &Container) {
-    if let Some(count) = container.limits.open_files {
+    if let Some(count) = container.ulimits.nofile {
         let problem = format!("{count} is out of range: use {} to {}", OPEN_FILES.start(), OPEN_FILES.end());
-        found.check(OPEN_FILES.contains(&count), format!("{path}.limits.openFiles"), problem);
+        found.check(OPEN_FILES.contains(&count), format!("{path}.ulimits.nofile"), problem);
     }
-    check_size(found, format!("{path}.limits.sharedMemory"), container.limits.shared_memory);
-    check_io(found, &format!("{path}.limits.io"), container);
+    check_size(found, format!("{path}.shmSize"), container.shm_size);
+    check_io(found, &format!("{path}.ioLimits"), container);
     check_tmpfs(found, path, container);
-    check_capabilities(found, path, &container.security);
+    check_capabilities(found, path, &container.security_context);
 }
 
 fn check_io(found: &mut Findings, path: &str, container: &Container) {
-    let io = container.limits.io;
+    let io = container.io_limits;
     for (field, rate) in [("readBps", io.read_bps), ("writeBps", io.write_bps)] {
         let problem = format!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
         found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format!("{path}.{field}"), problem);
@@ -85,7 +85,7 @@ fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
     for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
         let problem = match &tmpfs.mount_path {
             dir if dir == "/dev/shm" => {
-                Some("every container has /dev/shm: set its size by `limits.sharedMemory`".into())
+                Some("every container has /dev/shm: set its size by `shmSize`".into())
             }
             dir if taken.contains(&dir) => {
                 Some(format!("something else is mounted at {dir:?}: choose another path"))
@@ -98,18 +98,18 @@ fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
     }
 }
 
-fn check_capabilities(found: &mut Findings, path: &str, security: &Security) {
+fn check_capabilities(found: &mut Findings, path: &str, security: &SecurityContext) {
     let refusal = |name: &str| REFUSED.iter().find(|(names, _)| lists(names, name)).map(|(_, why)| why);
     let unknown =
         |name: &str| format!("{name:?} is no capability: use a name of capabilities(7), such as NET_RAW");
-    for (i, name) in security.add_capabilities.iter().enumerate() {
+    for (i, name) in security.capabilities.add.iter().enumerate() {
         let problem =
             refusal(name).map_or_else(|| unknown(name), |why| format!("no container gets {name}: {why}"));
-        found.check(lists(ALLOWED, name), format!("{path}.security.addCapabilities[{i}]"), problem);
+        found.check(lists(ALLOWED, name), format!("{path}.securityContext.capabilities.add[{i}]"), problem);
     }
-    for (i, name) in security.drop_capabilities.iter().enumerate() {
+    for (i, name) in security.capabilities.drop.iter().enumerate() {
         let is_known = lists(ALLOWED, name) || refusal(name).is_some();
-        found.check(is_known, format!("{path}.security.dropCapabilities[{i}]"), unknown(name));
+        found.check(is_known, format!("{path}.securityContext.capabilities.drop[{i}]"), unknown(name));
     }
 }
 
@@ -127,23 +127,23 @@ mod tests {
 
     #[test]
     fn what_can_not_work_is_refused_by_name() {
-        let add = |name| json!({"security": {"addCapabilities": [name]}});
+        let add = |name| json!({"securityContext": {"capabilities": {"add": [name]}}});
         let tmpfs = |one, other| json!({"tmpfs": [{"mountPath": one}, {"mountPath": other}]});
         for (mut container, expected) in [
             (add("cap_net_raw"), ""),
-            (add("NET_ADMIN"), ".security.addCapabilities[0]: no container gets NET_ADMIN"),
-            (add("cap_sys_admin"), ".security.addCapabilities[0]: no container gets cap_sys_admin"),
-            (add("ALL"), ".security.addCapabilities[0]: no container gets ALL"),
-            (add(""), ".security.addCapabilities[0]: \"\" is no capability"),
+            (add("NET_ADMIN"), ".securityContext.capabilities.add[0]: no container gets NET_ADMIN"),
+            (add("cap_sys_admin"), ".securityContext.capabilities.add[0]: no container gets cap_sys_admin"),
+            (add("ALL"), ".securityContext.capabilities.add[0]: no container gets ALL"),
+            (add(""), ".securityContext.capabilities.add[0]: \"\" is no capability"),
             (
-                json!({"security": {"dropCapabilities": ["all", "SYS_ADMIN", "RAW"]}}),
-                ".security.dropCapabilities[2]",
+                json!({"securityContext": {"capabilities": {"drop": ["all", "SYS_ADMIN", "RAW"]}}}),
+                ".securityContext.capabilities.drop[2]",
             ),
-            (json!({"limits": {"openFiles": 3}}), ".limits.openFiles: 3 is out of range"),
-            (json!({"limits": {"sharedMemory": "1Ki"}}), ".limits.sharedMemory"),
-            (json!({"limits": {"io": {"writeBps": 0}}}), ".limits.io.writeBps: is too low"),
-            (json!({"limits": {"io": {"readIops": 1}}}), ".limits.io.readIops: is too low"),
-            (json!({"limits": {"io": {"readIops": 100}}}), ".limits.io: limits only volumes"),
+            (json!({"ulimits": {"nofile": 3}}), ".ulimits.nofile: 3 is out of range"),
+            (json!({"shmSize": "1Ki"}), ".shmSize"),
+            (json!({"ioLimits": {"writeBps": 0}}), ".ioLimits.writeBps: is too low"),
+            (json!({"ioLimits": {"readIops": 1}}), ".ioLimits.readIops: is too low"),
+            (json!({"ioLimits": {"readIops": 100}}), ".ioLimits: limits only volumes"),
             (tmpfs("/run/lock", "/run"), ""),
             (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: something else"),
             (tmpfs("/run", "/proc/sys"), ".tmpfs[1].mountPath"),

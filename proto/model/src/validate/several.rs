@@ -19,31 +19,53 @@ pub(super) fn check_containers(found: &mut Findings, template: &Template) {
             all.len()
         ),
     );
-    found.check(all.iter().any(|container| !container.init), field, "needs a container without `init: true`");
-    if let Some(main) = all.iter().position(|container| !container.init) {
-        let problem =
-            "the main container starts last, so nobody can wait for it: list another container first";
-        found.check(!all[main].awaited, format!("{field}[{main}].awaited"), problem);
-    }
-    for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX).filter(|_| all.len() > 1) {
-        let path = format!("{field}[{i}]");
+    found.check(all.iter().any(|container| !container.is_init), field, "must have at least one container");
+    for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX) {
+        let path = template.container_path(i);
+        check_dependencies(found, &path, template, i);
+        if all.len() == 1 {
+            continue;
+        }
         found.check(
             container.name.len() <= NAME_MAX,
             format!("{path}.name"),
             format!("use at most {NAME_MAX} characters in a task with several containers"),
         );
-        if container.init {
+        if container.is_init {
             check_init(found, &path, container);
         }
         all[..i].iter().for_each(|earlier| check_pair(found, &path, container, earlier));
     }
 }
 
+/// Sidecars start in the order of the manifest, and the main container starts last.
+fn check_dependencies(found: &mut Findings, path: &str, template: &Template, index: usize) {
+    let (container, main) = (&template.containers[index], &template.container().name);
+    for (i, name) in container.depends_on.iter().enumerate() {
+        let position = template.containers.iter().position(|other| other.name == *name && !other.is_init);
+        let problem = match position {
+            _ if container.is_init => "init containers run in the order listed: remove `dependsOn`".into(),
+            None => format!("{name:?} is not in `containers`; `dependsOn` names sidecars of the same task"),
+            Some(_) if name == main => {
+                format!("{name:?} is the main container, which starts last: list another container first")
+            }
+            Some(position) if position >= index && container.name != *main => {
+                format!("list {name:?} before this container")
+            }
+            Some(_) => continue,
+        };
+        found.check(false, format!("{path}.dependsOn[{i}]"), problem);
+    }
+}
+
 fn check_init(found: &mut Findings, path: &str, container: &Container) {
-    let has_probe = matches!(container.health, Some(Health::Probe(_)));
-    for (field, is_set) in
-        [("health", has_probe), ("live", container.live.is_some()), ("ports", !container.ports.is_empty())]
-    {
+    let has_probe = matches!(container.healthcheck, Some(Health::Probe(_)));
+    for (field, is_set) in [
+        ("healthcheck", has_probe),
+        ("readinessProbe", container.readiness_probe.is_some()),
+        ("livenessProbe", container.liveness_probe.is_some()),
+        ("ports", !container.ports.is_empty()),
+    ] {
         found.check(
             !is_set,
             format!("{path}.{field}"),
@@ -66,14 +88,14 @@ fn check_pair(found: &mut Findings, path: &str, container: &Container, earlier: 
         let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
         found.check(is_free, format!("{path}.ports[{i}].publish"), problem);
     }
-    let settings = |v: &VolumeMount| (v.size, v.reserve, v.copies, v.copy_every, v.max_lag);
+    let settings = |v: &VolumeMount| (v.size, v.reserve, v.replicas, v.replication_interval, v.max_lag);
     for (i, volume) in container.volumes.iter().enumerate() {
         let agrees = earlier
             .volumes
             .iter()
             .all(|theirs| theirs.name != volume.name || settings(theirs) == settings(volume));
         let problem = format!(
-            "container {other} mounts the same volume: write the same size, reserve, copies, copyEvery and maxLag in both"
+            "container {other} mounts the same volume: write the same size, reserve, replicas, replicationInterval and maxLag in both"
         );
         found.check(agrees, format!("{path}.volumes[{i}]"), problem);
     }
@@ -102,10 +124,15 @@ mod tests {
     fn containers_must_fit_together() {
         let port = |port: u16, publish: u16| json!({"ports": [{"port": port, "publish": publish}]});
         let volume = |size: &str| json!({"volumes": [{"name": "data", "mountPath": "/data", "size": size}]});
-        check(json!({"init": true}), json!({}), &[]);
-        check(json!({"init": true}), json!({"init": true}), &["containers"]);
-        check(json!({"init": true, "ports": [{"port": 80}]}), json!({}), &["containers[0].ports"]);
+        check(json!({"isInit": true}), json!({}), &[]);
+        check(json!({"isInit": true}), json!({"isInit": true}), &["containers"]);
+        check(json!({"isInit": true, "ports": [{"port": 80}]}), json!({}), &["initContainers[0].ports"]);
         check(json!({}), json!({"name": "one"}), &["containers[1].name"]);
+        check(json!({"dependsOn": ["two"]}), json!({}), &[]);
+        check(json!({"dependsOn": ["db"]}), json!({}), &["containers[0].dependsOn[0]"]);
+        check(json!({}), json!({"dependsOn": ["one"]}), &["containers[1].dependsOn[0]"]);
+        check(json!({}), json!({"dependsOn": ["two"]}), &["containers[1].dependsOn[0]"]);
+        check(json!({"isInit": true}), json!({"dependsOn": ["one"]}), &["containers[0].dependsOn[0]"]);
         check(port(80, 8080), port(81, 8081), &[]);
         check(port(80, 8080), port(80, 8081), &["containers[1].ports[0].port"]);
         check(port(80, 8080), port(81, 8080), &["containers[1].ports[0].publish"]);

@@ -101,7 +101,7 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
     let mut violations = Vec::new();
     for (c, container) in template.containers.iter().enumerate() {
         let mut refuse = |list: &str, i: usize, source: &Source, problem| {
-            let field = format!("spec.template.containers[{c}].{list}[{i}].{}", source.id.kind);
+            let field = format!("{}.{list}[{i}].{}", template.container_path(c), source.id.kind);
             violations.push(Violation { field, problem });
         };
         for (i, variable) in container.env.iter().enumerate() {

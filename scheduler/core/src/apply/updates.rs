@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// Writes a workload whose template is another one than before, or whose tasks are all to be replaced.
 pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, origin: Origin) {
     let policy = new.spec.update;
-    let extra = if policy.order == Order::StartFirst { policy.at_once } else { 0 };
+    let extra = if policy.order == Order::StartFirst { policy.parallelism } else { 0 };
     let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);
     let rollout = rollout.map(|rollout| Rollout { extra, ..rollout });
     let mut new = Workload { rollout, ..new };

@@ -260,7 +260,7 @@ fn check_same_kind(old: &WorkloadSpec, new: &WorkloadSpec) -> Result<(), Refusal
         return Ok(());
     }
     let problem = "can't change; delete the workload first, or choose another name".into();
-    Err(Refusal::Invalid { violations: vec![Violation { field: "spec.kind".into(), problem }] })
+    Err(Refusal::Invalid { violations: vec![Violation { field: "spec.type".into(), problem }] })
 }
 
 fn check_scales(workload: &Workload) -> Result<(), Refusal> {
@@ -337,7 +337,8 @@ fn volume_warnings(
     }
     let news = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let is_replicated = new.template.replication().is_some();
-    if let Some(single) = new.template.volumes().find(|volume| changed && is_replicated && volume.copies < 2)
+    if let Some(single) =
+        new.template.volumes().find(|volume| changed && is_replicated && volume.replicas < 2)
     {
         warnings.push(format!(
             "volume {} is replicated too, because the volumes of a task are one consistency group",
@@ -445,7 +446,7 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
         "no node has {image:?}: import it with `clusterctl image import FILE` (`docker save {image} -o FILE` makes \
          one); there are: {known}"
     );
-    let field = format!("spec.template.containers[{i}].image");
+    let field = format!("{}.image", template.container_path(i));
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
 }
 

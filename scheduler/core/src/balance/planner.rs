@@ -178,7 +178,7 @@ impl<'a> Planner<'a> {
         } else if constraints.counts_held_task(&self.room) {
             Err("a pending task that its rules depend on is placed first".into())
         } else if !self.spares.allows(task) {
-            Err("its workload's disruption budget (`mayBeMissing`) is used up".into())
+            Err("its workload's disruption budget (`disruptionBudget`) is used up".into())
         } else {
             Ok(constraints)
         }

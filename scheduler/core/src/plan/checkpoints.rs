@@ -100,7 +100,7 @@ fn busy(state: &State) -> BTreeSet<&NodeName> {
 /// Whether it is time: since the last attempt, or since the task began to run.
 fn is_due(task: &Task, policy: CheckpointPolicy, made: &[&Checkpoint], now_ms: u64) -> bool {
     let runs = task.desired == Desired::Run && task.observed.phase == TaskPhase::Running;
-    let every_ms = u64::try_from(policy.every.as_millis()).unwrap_or(u64::MAX);
+    let every_ms = u64::try_from(policy.interval.as_millis()).unwrap_or(u64::MAX);
     let since_ms = made.last().map_or(task.observed.since_ms, |last| last.created_ms);
     runs && since_ms.saturating_add(every_ms) <= now_ms
 }

@@ -4,7 +4,7 @@ use super::Plan;
 use crate::command::Op;
 use crate::state::State;
 use dray_model::ids::TaskId;
-use dray_model::job::{CronPolicy, IfRunning, Run};
+use dray_model::job::{ConcurrencyPolicy, CronPolicy, Run};
 use dray_model::schedule::Schedule;
 use dray_model::task::Observed;
 use dray_model::update::Failure;
@@ -71,7 +71,7 @@ fn failure(task: &TaskId, why: String) -> Failure {
 
 /// Why a run has failed although its tasks still work.
 fn too_long(workload: &Workload, run: &Run, now_ms: u64) -> Option<String> {
-    let deadline = workload.spec.job.as_ref()?.deadline?;
+    let deadline = workload.spec.job.as_ref()?.active_deadline?;
     let passed = Duration::from_millis(now_ms.saturating_sub(run.began_ms));
     (passed >= deadline)
         .then(|| format!("not done within the deadline of {}", humantime::format_duration(deadline)))
@@ -79,11 +79,13 @@ fn too_long(workload: &Workload, run: &Run, now_ms: u64) -> Option<String> {
 
 /// Deletes a job that a user wanted to be kept only for a while. Its volumes stay.
 fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Plan) {
-    let keep_for = workload.spec.job.as_ref().and_then(|job| job.keep_for);
-    let Some(keep_for) = keep_for.filter(|_| workload.spec.cron.is_none()) else { return };
-    if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= keep_for {
+    let ttl_after_finished = workload.spec.job.as_ref().and_then(|job| job.ttl_after_finished);
+    let Some(ttl_after_finished) = ttl_after_finished.filter(|_| workload.spec.cron.is_none()) else {
+        return;
+    };
+    if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= ttl_after_finished {
         let (name, etag) = (workload.name.clone(), Some(workload.etag.clone()));
-        let reason = format!("it ended {} ago", humantime::format_duration(keep_for));
+        let reason = format!("it ended {} ago", humantime::format_duration(ttl_after_finished));
         plan.push(Op::DeleteWorkload { name, etag, volumes: false }, reason);
     }
 }
@@ -99,10 +101,10 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
     let late = Duration::from_millis(now_ms - due_ms);
     let why = if cron.suspended {
         Some("it is suspended".into())
-    } else if late > cron.start_within {
+    } else if late > cron.starting_deadline {
         let late = humantime::format_duration(Duration::from_secs(late.as_secs()));
         Some(format!("it is {late} late: there was no scheduler that led"))
-    } else if workload.is_at_work() && cron.if_running == IfRunning::Skip {
+    } else if workload.is_at_work() && cron.concurrency_policy == ConcurrencyPolicy::Forbid {
         Some("the last run hasn't ended".into())
     } else {
         None

@@ -33,7 +33,7 @@ pub(super) fn plan_updates<'a>(state: &'a State, spares: &mut Spares<'a>, now_ms
 fn plan_update<'a>(update: &Update<'a>, spares: &mut Spares<'a>, plan: &mut Plan) {
     let (name, revision) = (update.workload.name.clone(), update.workload.revision);
     // Without tasks beside them, this would mean that none is ever replaced.
-    let may_not = update.workload.spec.may_be_missing == Some(0) && update.workload.extra() == 0;
+    let may_not = update.workload.spec.max_unavailable == Some(0) && update.workload.extra() == 0;
     match update.next() {
         Next::Wait => {}
         Next::Replace(tasks) => {
@@ -130,11 +130,11 @@ impl<'a> Update<'a> {
 
     /// Whether the update has stood still for too long, because a task is ready again and again, but never for long enough.
     fn flaps(&self, task: &Task) -> Option<Failure> {
-        let UpdatePolicy { deadline, min_ready, .. } = self.policy();
+        let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
         let new = self.state.wanted_of(self.workload).filter(|task| task.revision == self.workload.revision);
         let began = new.map(|task| task.observed.since_ms).max()?.max(self.workload.rollout?.since_ms);
-        (self.passed(began) >= deadline.saturating_add(min_ready)).then(|| {
-            let (within, min_ready) = (format_duration(deadline), format_duration(min_ready));
+        (self.passed(began) >= progress_deadline.saturating_add(min_ready)).then(|| {
+            let (within, min_ready) = (format_duration(progress_deadline), format_duration(min_ready));
             failure(task, &format!("not ready for {min_ready} at a time within {within}"))
         })
     }
@@ -151,7 +151,7 @@ impl<'a> Update<'a> {
             return Next::Replace(ended);
         }
         let missing = old.iter().filter(|(_, ready)| !ready).count();
-        let room = usize::try_from(self.policy().at_once.saturating_sub(young)).unwrap_or(usize::MAX);
+        let room = usize::try_from(self.policy().parallelism.saturating_sub(young)).unwrap_or(usize::MAX);
         let of = |wanted: bool| old.iter().filter(move |(_, ready)| *ready == wanted).map(|(task, _)| *task);
         let chosen: Vec<&Task> = match missing {
             0 => of(true).take(room).collect(),
@@ -241,7 +241,7 @@ impl<'a> Update<'a> {
     /// Whether a task has had its time to be ready.
     fn late(&self, task: &Task) -> Option<Failure> {
         let Rollout { since_ms, .. } = self.workload.rollout?;
-        let deadline = self.policy().deadline;
+        let deadline = self.policy().progress_deadline;
         let waits = self.passed(task.observed.turned_ms.max(since_ms));
         (waits >= deadline).then(|| {
             let within = format_duration(deadline);

@@ -99,7 +99,7 @@ impl Progress {
 /// Whether something is to happen without any other change: a run has a deadline, the next one comes, or a job is deleted after a
 /// while.
 fn waits_for_time(workload: &Workload) -> bool {
-    let is_kept_for_ever = workload.spec.job.as_ref().is_none_or(|job| job.keep_for.is_none());
+    let is_kept_for_ever = workload.spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none());
     workload.is_at_work() || workload.spec.cron.is_some() || !is_kept_for_ever
 }
 

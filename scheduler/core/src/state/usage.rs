@@ -132,7 +132,7 @@ pub(super) struct Usage {
 
 /// What a task of a template needs: enough for all containers that run together, and for each init container alone.
 pub(crate) fn needs(template: &Template) -> Amounts {
-    let of = |init| template.containers.iter().filter(move |one| one.init == init).map(needs_of_container);
+    let of = |init| template.containers.iter().filter(move |one| one.is_init == init).map(needs_of_container);
     let together = of(false).fold(Amounts::default(), Amounts::plus);
     of(true).fold(together, |most, init| most.plus(init.minus(most)))
 }

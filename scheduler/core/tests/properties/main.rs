@@ -240,19 +240,19 @@ fn kind(workload: u8) -> &'static str {
 
 fn spec(workload: u8, replicas: u32, memory_mib: u64, never: bool, wait: bool) -> WorkloadSpec {
     let kind = kind(workload);
-    let job = serde_json::json!({"completions": replicas.max(1), "parallelism": 2, "deadline": "60s"});
+    let job = serde_json::json!({"completions": replicas.max(1), "parallelism": 2, "activeDeadline": "60s"});
     let spec: WorkloadSpec = serde_json::from_value(serde_json::json!({
         "kind": kind, "replicas": if kind == "service" { replicas } else { 1 },
         "job": if kind == "job" { job } else { serde_json::Value::Null },
-        "mayBeMissing": if never { serde_json::json!(1) } else { serde_json::Value::Null },
+        "maxUnavailable": if never { serde_json::json!(1) } else { serde_json::Value::Null },
         "template": {"containers": [{
             "name": "main", "image": "redis:7",
-            "volumes": if never || wait { serde_json::json!([{"name": "data", "mountPath": "/data", "copies": 1 + memory_mib % 2}]) } else { serde_json::json!([]) },
+            "volumes": if never || wait { serde_json::json!([{"name": "data", "mountPath": "/data", "replicas": 1 + memory_mib % 2}]) } else { serde_json::json!([]) },
             "resources": {"requests": {"memory": format!("{memory_mib}Mi")}},
         }]},
         "migration": {"mode": if never { "never" } else { "auto" }},
         "onNodeLoss": if wait { "wait" } else if never { "restart" } else { "restore" },
-        "checkpoint": if replicas == 2 { serde_json::json!({"every": "10s", "keep": 2}) } else { serde_json::Value::Null },
+        "checkpoint": if replicas == 2 { serde_json::json!({"interval": "10s", "keep": 2}) } else { serde_json::Value::Null },
     }))
     .unwrap();
     spec.completed()

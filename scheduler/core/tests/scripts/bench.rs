@@ -530,7 +530,7 @@ fn volumes(words: &Words<'_>) -> Vec<serde_json::Value> {
     let max_lag = words.key("max-lag").map(|seconds| format!("{seconds}s"));
     let volume = |(at, path): (usize, &str)| {
         serde_json::json!({
-            "name": if at == 0 { "data" } else { &path[1..] }, "mountPath": path, "copies": copies, "maxLag": max_lag,
+            "name": if at == 0 { "data" } else { &path[1..] }, "mountPath": path, "replicas": copies, "maxLag": max_lag,
             "size": words.key("size").unwrap_or("10Gi"), "reserve": words.key("reserve"),
         })
     };
@@ -545,20 +545,20 @@ fn spec(words: &Words<'_>) -> WorkloadSpec {
     let job = ends.then(|| {
         let (deadline, keep) = (words.key("deadline"), words.key("keep-for"));
         serde_json::json!({
-            "completions": number("completions"), "parallelism": number("parallel"), "deadline": deadline,
-            "keepFor": keep,
+            "completions": number("completions"), "parallelism": number("parallel"), "activeDeadline": deadline,
+            "ttlAfterFinished": keep,
         })
     });
     let cron = words.key("cron").map(|schedule| {
-        serde_json::json!({"schedule": schedule, "ifRunning": words.key("if-running").unwrap_or("skip")})
+        serde_json::json!({"schedule": schedule, "concurrencyPolicy": words.key("if-running").unwrap_or("forbid")})
     });
     let checkpoint = words.key("every").map(|every| {
         let keep: u32 = words.key("keep").unwrap_or("3").parse().unwrap();
-        serde_json::json!({"every": every, "keep": keep})
+        serde_json::json!({"interval": every, "keep": keep})
     });
     let spec: WorkloadSpec = serde_json::from_value(serde_json::json!({
         "kind": words.key("kind").unwrap_or("service"), "replicas": replicas, "checkpoint": checkpoint,
-        "job": job, "cron": cron, "mayBeMissing": words.key("may-be-missing").map(|_| number("may-be-missing")),
+        "job": job, "cron": cron, "maxUnavailable": words.key("may-be-missing").map(|_| number("may-be-missing")),
         "template": {
             "containers": [{
                 "name": "main", "image": words.key("image").unwrap_or("redis:7"),
@@ -571,13 +571,13 @@ fn spec(words: &Words<'_>) -> WorkloadSpec {
                     .into_iter().collect::<Vec<_>>(),
             }],
             "nodeSelector": words.labels("select"),
-            "stopGrace": words.key("grace").unwrap_or("10s"),
+            "terminationGracePeriod": words.key("grace").unwrap_or("10s"),
         },
         "allowFrom": words.key("allow").map(|names| names.split(',').collect::<Vec<_>>()),
         "migration": {"mode": words.key("mode").unwrap_or("auto"), "timeout": "1m"},
         "onNodeLoss": Some(words.key("loss").unwrap_or("restart")).filter(|loss| *loss != "unsaid"),
         "update": {
-            "atOnce": words.key("at-once").unwrap_or("1").parse::<u32>().unwrap(),
+            "parallelism": words.key("at-once").unwrap_or("1").parse::<u32>().unwrap(),
             "minReady": words.key("min-ready").unwrap_or("10s"),
             "onFailure": words.key("failing").unwrap_or("rollback"),
             "order": words.key("order").unwrap_or("stopFirst"),

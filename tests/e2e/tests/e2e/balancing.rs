@@ -36,7 +36,7 @@ fn apply(
     mut template: Value,
 ) -> Result<()> {
     container["name"] = "main".into();
-    (template["containers"], template["stopGrace"]) = (json!([container]), "0s".into());
+    (template["containers"], template["terminationGracePeriod"]) = (json!([container]), "0s".into());
     (spec["kind"], spec["template"]) = ("service".into(), template);
     cluster.apply(
         &json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })

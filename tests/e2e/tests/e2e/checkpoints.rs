@@ -234,7 +234,7 @@ fn a_task_of_a_lost_node_comes_back_from_its_last_checkpoint() -> Result<()> {
 fn a_policy_takes_them_and_keeps_the_newest() -> Result<()> {
     with("checkpoint-policy", THREE, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&format!("{}  checkpoint: {{ every: 2s, keep: 2 }}\n", counter()))?;
+        cluster.apply(&format!("{}  checkpoint: {{ interval: 2s, keep: 2 }}\n", counter()))?;
         cluster.running("counter-0")?;
         let mut seen = std::collections::BTreeSet::new();
         wait::settled("five to have been taken", FAILOVER, || {

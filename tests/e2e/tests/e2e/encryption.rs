@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const SIZE: Size = Size { schedulers: 1, nodes: 2 };
 /// The port would take the nodes' own packets.
-const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, spec: {kind: service, template: \
+const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, spec: {type: service, template: \
     {containers: [{name: main, image: 'busybox:1', ports: [{port: 51820, publish: 51820, protocol: udp}]}]}}}";
 const SOON: Duration = Duration::from_secs(30);
 

@@ -28,7 +28,7 @@ const SERVER: &str = r#"
         dd if=/dev/urandom of=/dev/shm/file bs=1M count=1 &&
         su app -c 'for dir in /home/app /run/app /run/app/data/cache; do echo mine >$dir/file; done' &&
         pwd >index.html && exec httpd -f -u 1000680000:1000680000 7</.dray-generation"],
-    limits: {openFiles: 2000, sharedMemory: 96Mi}, security: {addCapabilities: [NET_RAW]},
+    ulimits: {nofile: 2000}, shmSize: 96Mi, securityContext: {capabilities: {add: [NET_RAW]}},
     tmpfs: [{mountPath: /var/run/app/data/cache}, {mountPath: /var/run/app, size: 1Mi}],
     volumes: [{name: data, mountPath: /var/run/app/data, size: 32Mi}]"#;
 
@@ -38,7 +38,7 @@ const PINGS: &str =
 
 const LOCKED: &str = "command: [sleep, '9999'], user: '70000', workingDir: /work, tmpfs: [{mountPath: /tmp}],
     volumes: [{name: seed, mountPath: /seed, size: 16Mi, fromImage: true}],
-    security: {readOnlyRoot: true, noNewPrivileges: true, dropCapabilities: [ALL], addCapabilities: [NET_RAW]}";
+    securityContext: {readOnlyRootFilesystem: true, noNewPrivileges: true, capabilities: {drop: [ALL], add: [NET_RAW]}}";
 
 #[test]
 fn habits_of_images_survive_moves_and_checkpoints() -> Result<()> {
@@ -142,7 +142,7 @@ fn refusals(cluster: &Cluster) -> Result<()> {
         ("user: app", "no command"),
         ("command: [sh], user: web", "user not found in image: web"),
         ("command: [/caps/busybox]", "add NET_RAW"),
-        ("command: [sh], security: {addCapabilities: [NET_ADMIN]}", "no container gets NET_ADMIN"),
+        ("command: [sh], securityContext: {capabilities: {add: [NET_ADMIN]}}", "no container gets NET_ADMIN"),
     ] {
         let said = cluster.ctl_refused(&["apply", "-f", "-"], manifest("never", container).as_bytes())?;
         ensure!(said.contains(reason), "{container}: {said}");
@@ -153,9 +153,9 @@ fn refusals(cluster: &Cluster) -> Result<()> {
 
 fn manifest(name: &str, container: &str) -> String {
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{kind: service,
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{type: service,
           migration: {{timeout: 30s, onTimeout: force}},
-          template: {{stopGrace: 0s, containers: [{{name: main, image: 'habits:1', {container}}}]}}}}}}"
+          template: {{terminationGracePeriod: 0s, containers: [{{name: main, image: 'habits:1', {container}}}]}}}}}}"
     )
 }
 

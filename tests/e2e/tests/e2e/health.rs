@@ -28,8 +28,7 @@ fn a_task_is_ready_when_its_probe_succeeds_and_is_started_anew_when_it_fails() -
     with("health", THREE, |cluster| {
         cluster.import("busybox")?;
         let script = "mkdir /www; httpd -p 8080 -h /www; while sleep 1; do :; done";
-        let probe =
-            "health: { http: { port: 8080, path: /healthz }, every: 1s, timeout: 1s, starting: 1day }";
+        let probe = "healthcheck: { http: { port: 8080, path: /healthz }, interval: 1s, timeout: 1s, startPeriod: 1day }";
         cluster.apply(&probed("web", script, probe))?;
         wait::settled("the reason why it isn't ready", SOON, || {
             let task = cluster.task("web-0")?;
@@ -62,8 +61,8 @@ fn a_task_is_ready_when_its_probe_succeeds_and_is_started_anew_when_it_fails() -
 /// With `live` the other probe has nothing started anew.
 fn second_probe(cluster: &Cluster) -> Result<()> {
     let probes =
-        "health: { exec: { command: [test, -e, /tmp/ready] }, every: 500ms, timeout: 500ms, starting: 0s }
-        live: { tcp: { port: 5432 }, starting: 1day }";
+        "healthcheck: { exec: { command: [test, -e, /tmp/ready] }, interval: 500ms, timeout: 500ms, startPeriod: 0s }
+        livenessProbe: { tcp: { port: 5432 }, startPeriod: 1day }";
     let script = "touch /tmp/ready; while true; do nc -l -p 5432 >/dev/null; done";
     cluster.apply(&probed("db", script, probes))?;
     becomes(cluster, "db-0", true)?;
@@ -82,7 +81,7 @@ fn second_probe(cluster: &Cluster) -> Result<()> {
 fn a_probe_that_always_asks_disturbs_no_move_and_its_task_stays_ready() -> Result<()> {
     with("probed-moves", THREE, |cluster| {
         cluster.import("busybox")?;
-        let probe = "health: { exec: { command: [sleep, \"0.3\"] }, every: 1s, timeout: 1s, failures: 30 }";
+        let probe = "healthcheck: { exec: { command: [sleep, \"0.3\"] }, interval: 1s, timeout: 1s, failureThreshold: 30 }";
         cluster.apply(&probed("counter", COUNT, probe))?;
         becomes(cluster, "counter-0", true)?;
         for _ in 0..4 {

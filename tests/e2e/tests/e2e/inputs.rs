@@ -42,11 +42,11 @@ fn manifests(cluster: &Cluster) -> Result<()> {
     let twice = format!("{good}---\n{good}");
     let table = [
         (edit("replicas:", "replica:")?, &["stdin:6", "replica", "did you mean \"replicas\""][..]),
-        (edit("  kind: service", "  kind: service\n  colour: red")?, &["stdin:6", "colour", "unknown field"]),
+        (edit("  type: service", "  type: service\n  colour: red")?, &["stdin:6", "colour", "unknown field"]),
         (edit("replicas: 1", "replicas: three")?, &["stdin:6", "spec.replicas", "number"]),
         (edit("replicas: 1", "replicas: -1")?, &["stdin:6", "spec.replicas"]),
         (edit("replicas: 1", "replicas: 4000000")?, &["stdin:6", "spec.replicas", "10000"]),
-        (edit("kind: service", "kind: servcie")?, &["stdin:5", "spec.kind", "service"]),
+        (edit("type: service", "kind: servcie")?, &["stdin:5", "spec.type", "service"]),
         (edit("command: [/bin/sh, -c]", "command: sh")?, &["command", "a list"]),
         (edit("memory: 8Mi", "memory: 0")?, &["requests.memory", "out of range"]),
         (edit("memory: 8Mi", "memory: 900Pi")?, &["requests.memory"]),
@@ -56,7 +56,10 @@ fn manifests(cluster: &Cluster) -> Result<()> {
         (edit("cpu: 10m", "cpu: 900")?, &["containers[0].resources", "no node is large enough", "cpu"]),
         (edit("        image: busybox:1\n", "")?, &["containers[0].image", "is missing"]),
         (edit("busybox:1", "Not An Image")?, &["image", "Not An Image"]),
-        (edit("stopGrace: 1s", "stopGrace: soon")?, &["stopGrace", "soon"]),
+        (
+            edit("terminationGracePeriod: 1s", "terminationGracePeriod: soon")?,
+            &["terminationGracePeriod", "soon"],
+        ),
         (format!("{good}  update: {{ minReady: 20m }}\n"), &["spec.update.minReady", "deadline of 10m"]),
         (edit("dray/v1", "dray/v9")?, &["stdin:1", "apiVersion", "dray/v1"]),
         (edit("name: bad", "name: Bad_Name")?, &["metadata.name", "Bad_Name"]),

@@ -178,8 +178,9 @@ fn start(cluster: &Cluster, program: &str, migration: serde_json::Value) -> Resu
         "name": "main", "image": "python:3.11", "command": ["python3", "-u", "-c", program],
         "volumes": [{ "name": "data", "mountPath": "/data", "size": "4Gi" }],
     });
-    let template = json!({ "stopGrace": "0s", "restart": { "mode": "never" }, "containers": [container] });
-    let spec = json!({ "kind": "service", "template": template, "migration": migration });
+    let template =
+        json!({ "terminationGracePeriod": "0s", "restart": { "mode": "never" }, "containers": [container] });
+    let spec = json!({ "template": template, "migration": migration });
     let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "subject" }, "spec": spec });
     cluster.import("python")?;
     cluster.apply(&manifest.to_string())?;

@@ -13,14 +13,14 @@ apiVersion: dray/v1
 kind: Workload
 metadata: { name: slow }
 spec:
-  kind: service
+  type: service
   template:
-    stopGrace: 0s
+    terminationGracePeriod: 0s
     containers:
       - name: main
         image: busybox:1
         command: [sleep, '9999']
-        limits: { io: { readBps: 2Mi, writeBps: 1Mi, readIops: 200, writeIops: 100 } }
+        ioLimits: { readBps: 2Mi, writeBps: 1Mi, readIops: 200, writeIops: 100 }
         volumes: [{ name: a, mountPath: /a, size: 32Mi }, { name: b, mountPath: /b, size: 32Mi }]
 ";
 

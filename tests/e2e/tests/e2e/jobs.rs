@@ -13,8 +13,8 @@ const FAILOVER: Duration = Duration::from_secs(60);
 
 /// A script as a job of so many tasks, all at a time.
 fn job(name: &str, completions: u32, script: &str) -> String {
-    let work = format!("kind: job\n  job: {{ completions: {completions}, parallelism: {completions} }}");
-    shell(name, 1, script).replace("kind: service", &work)
+    let work = format!("type: job\n  job: {{ completions: {completions}, parallelism: {completions} }}");
+    shell(name, 1, script).replace("type: service", &work)
 }
 
 /// Where a job's tasks have come: phase, epoch and restarts of each.
@@ -90,7 +90,7 @@ fn a_schedule_runs_again_and_again_with_the_same_volume() -> Result<()> {
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        image:";
         let script = "echo run >> /data/runs; [ $(wc -l < /data/runs) -lt 3 ] || { echo enough; exit 7; }";
         let manifest = job("tick", 1, script)
-            .replace("kind: job", "kind: cron\n  cron: { schedule: \"* * * * * *\" }")
+            .replace("type: job", "type: cron\n  cron: { schedule: \"* * * * * *\" }")
             .replace("image:", volumes)
             .replace("backoffMax: 2s", "backoffMax: 2s, mode: never");
         cluster.apply(&manifest)?;
@@ -133,7 +133,7 @@ fn a_daemon_is_on_every_node() -> Result<()> {
     with("daemon", THREE, |cluster| {
         cluster.import("busybox")?;
         let script = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
-        let manifest = shell("watch", 1, script).replace("kind: service", "kind: daemon");
+        let manifest = shell("watch", 1, script).replace("type: service", "type: daemon");
         cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "30s"], manifest.as_bytes())?;
         let mut nodes: Vec<String> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
         nodes.sort();

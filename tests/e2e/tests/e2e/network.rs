@@ -27,7 +27,7 @@ fn scale() -> [usize; 3] {
 fn talk(name: &str, words: &[&str], more: &str) -> String {
     let command = serde_json::json!([&["/bin/dray-talk"], words].concat());
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{kind: service, template: {{stopGrace: 0s, \
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{type: service, template: {{terminationGracePeriod: 0s, \
          restart: {{mode: never}}, containers: [{{name: main, image: '{IMAGE}', command: {command}, {more}}}]}}}}}}"
     )
 }
@@ -130,8 +130,8 @@ fn new_connections_find_a_task_that_can_serve() -> Result<()> {
         let echo = |replicas: u32| {
             let manifest = talk("echo", &["serve", "7000"], "ports: [{port: 7000, publish: 7000}]");
             manifest.replace(
-                "kind: service,",
-                &format!("kind: service, replicas: {replicas}, update: {{minReady: 1s}},"),
+                "type: service,",
+                &format!("type: service, replicas: {replicas}, update: {{minReady: 1s}},"),
             )
         };
         cluster.apply(&echo(2))?;

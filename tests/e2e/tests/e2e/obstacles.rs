@@ -179,8 +179,8 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
         "volumes": [{"name": "data", "mountPath": "/data", "size": "16Mi"}],
     });
     let spec = json!({
-        "kind": "service", "migration": {"downtimeBudget": "5s"},
-        "template": {"stopGrace": "0s", "restart": {"mode": "never"}, "containers": [container]},
+        "migration": {"downtimeBudget": "5s"},
+        "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},
     });
     let manifest =
         json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec});

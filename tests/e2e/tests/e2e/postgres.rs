@@ -51,9 +51,11 @@ fn it_keeps_its_promises_through_ten_edits_and_a_night_at_zero() -> Result<()> {
         fill(&stage, 1)?;
         let mut promised = 0;
         for edit in 1..=10 {
-            let (grace, memory) = (format!("stopGrace: {}s", 30 + edit), format!("memory: {}Mi", 512 + edit));
+            let (grace, memory) =
+                (format!("terminationGracePeriod: {}s", 30 + edit), format!("memory: {}Mi", 512 + edit));
             let zone = format!("env: [{{ name: TZ, value: 'UTC+{edit}' }}]\n        user:");
-            let edits = [("stopGrace: 30s", &*grace), ("memory: 512Mi", &*memory), ("user:", &*zone)];
+            let edits =
+                [("terminationGracePeriod: 30s", &*grace), ("memory: 512Mi", &*memory), ("user:", &*zone)];
             // Two of three edits change what a running container can take over.
             let edits = if edit % 3 == 0 { &edits[..] } else { &edits[..2] };
             apply(cluster, &manifest(edits)?)?;
@@ -99,7 +101,7 @@ fn it_works_on_while_its_node_is_cut_off_for_a_minute() -> Result<()> {
 fn it_goes_on_from_its_second_copy_when_its_node_never_returns() -> Result<()> {
     with("postgres-copied", THREE, |cluster| {
         cluster.import("postgres")?;
-        let copied = ("mountPath: /data", "mountPath: /data, copies: 2, copyEvery: 5s");
+        let copied = ("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         apply(cluster, &(manifest(&[copied])? + "  onNodeLoss: restart\n"))?;
         let stage = Stage::beside(cluster, TASK, "postgres")?;
         fill(&stage, 1)?;

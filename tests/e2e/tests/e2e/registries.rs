@@ -94,8 +94,8 @@ fn a_cron_job_that_always_pulls_runs_the_newest_image() -> Result<()> {
         let host = registry.address;
         says(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
         registry.put_image("app:1", &[&base, &version("one")?])?;
-        let container = json!({"name": "main", "image": format!("{host}/app:1"), "pullPolicy": "always", "command": ["cat", "/version"]});
-        let spec = json!({"kind": "cron", "cron": {"schedule": "*/2 * * * * *"}, "template": {"containers": [container]}});
+        let container = json!({"name": "main", "image": format!("{host}/app:1"), "imagePullPolicy": "always", "command": ["cat", "/version"]});
+        let spec = json!({"type": "cron", "cron": {"schedule": "*/2 * * * * *"}, "template": {"containers": [container]}});
         let manifest =
             json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "tick"}, "spec": spec});
         cluster.apply(&manifest.to_string())?;
@@ -303,7 +303,7 @@ fn workload(name: &str, replicas: u32, image: &str) -> String {
 }
 
 fn with_policy(manifest: &str, policy: &str) -> String {
-    manifest.replace("command:", &format!("pullPolicy: {policy}\n        command:"))
+    manifest.replace("command:", &format!("imagePullPolicy: {policy}\n        command:"))
 }
 
 /// A command of `clusterctl` succeeds, and prints these words.

@@ -19,10 +19,10 @@ apiVersion: dray/v1
 kind: Workload
 metadata: { name: shop }
 spec:
-  kind: service
+  type: service
   update: { minReady: 2s }
   template:
-    stopGrace: 0s
+    terminationGracePeriod: 0s
     restart: { backoff: 100ms }
     containers:
       - name: main

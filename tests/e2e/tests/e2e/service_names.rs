@@ -52,12 +52,12 @@ fn a_server_that_prefers_mptcp_migrates() -> Result<()> {
 fn a_name_means_one_address_whoever_is_ready() -> Result<()> {
     with("stable-names", TWO, |cluster| {
         cluster.import("busybox")?;
-        let never_ready = "health: { exec: { command: [/bin/sh, -c, exit 1] } }\n        command:";
+        let never_ready = "healthcheck: { exec: { command: [/bin/sh, -c, exit 1] } }\n        command:";
         let api =
             shell("api", 1, "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www");
         let api = api.replacen("command:", never_ready, 1);
         cluster.apply(&format!("{api}  unreadyFallback: true\n"))?;
-        cluster.apply(&format!("{}  hosts: {{ backend: api }}\n", shell("proxy", 1, COUNT)))?;
+        cluster.apply(&format!("{}  hostAliases: {{ backend: api }}\n", shell("proxy", 1, COUNT)))?;
         cluster.running("proxy-0")?;
         let look_up = "nslookup -type=a backend | awk '/^Address/ { last = $2 } END { print last }'";
         prints(cluster, "wget -qO- http://backend/", "hello")?;

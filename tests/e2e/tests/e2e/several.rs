@@ -25,8 +25,8 @@ fn script(name: &str, script: &str, mut fields: Value) -> Value {
 
 fn apply(cluster: &Cluster, name: &str, restart: &str, mut template: Value) -> Result<()> {
     template["restart"] = json!({"mode": restart, "backoff": "100ms"});
-    template["stopGrace"] = "200ms".into();
-    let spec = json!({"kind": "service", "replicas": 1, "template": template});
+    template["terminationGracePeriod"] = "200ms".into();
+    let spec = json!({"replicas": 1, "template": template});
     cluster.apply(
         &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec})
             .to_string(),
@@ -151,7 +151,7 @@ fn containers_that_share_processes_and_a_full_connection_move() -> Result<()> {
             script("reader", reads, json!({})),
             script("once", "echo done", json!({})),
         ];
-        apply(cluster, "pair", "never", json!({"shareProcesses": true, "containers": containers}))?;
+        apply(cluster, "pair", "never", json!({"shareProcessNamespace": true, "containers": containers}))?;
         let running =
             json!([["sender", "running", null], ["reader", "running", null], ["once", "exited", 0]]);
         shows(cluster, "pair-0", &running)?;
@@ -188,27 +188,27 @@ fn each_container_has_its_own_health_and_exit() -> Result<()> {
             cluster,
             "early",
             "never",
-            json!({"containers": [script("setup", "exit 3", json!({"init": true})), waits]}),
+            json!({"initContainers": [script("setup", "exit 3", json!({}))], "containers": [waits]}),
         )?;
         apply(cluster, "late", "never", json!({"containers": [waits, script("side", "exit 4", json!({}))]}))?;
         apply(
             cluster,
             "done",
             "never",
-            json!({"shareProcesses": true, "containers": [script("work", "true", json!({})), waits]}),
+            json!({"shareProcessNamespace": true, "containers": [script("work", "true", json!({})), waits]}),
         )?;
 
         // The init container brings the main container's program.
         let volumes = json!([{"name": "tools", "mountPath": "/tools", "size": "16Mi"}]);
         let brings = r"cd /tools; rm -f pipe; mkfifo pipe; printf '#!/bin/sh\nsleep 9999 3<>/tools/pipe' >run; chmod +x run";
-        let health = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "every": "1s", "timeout": "1s", "starting": "1h", "failures": 30});
+        let health = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "interval": "1s", "timeout": "1s", "startPeriod": "1h", "failureThreshold": 30});
         let side = "exec 3<>/tools/pipe; until [ -e /tmp/end ]; do sleep 0.2; done; echo bye; exit 5";
+        let setup = script("setup", brings, json!({"volumes": volumes}));
         let containers = [
-            script("setup", brings, json!({"init": true, "volumes": volumes})),
             json!({"name": "main", "image": "busybox:1", "command": ["/tools/run"], "volumes": volumes}),
-            script("side", side, json!({"health": health, "volumes": volumes})),
+            script("side", side, json!({"healthcheck": health, "volumes": volumes})),
         ];
-        apply(cluster, "duo", "always", json!({"containers": containers}))?;
+        apply(cluster, "duo", "always", json!({"initContainers": [setup], "containers": containers}))?;
         let task = says("duo-0", "running", "container side: readiness: `test")?;
         cluster.restart(&task.node)?;
         wait::settled("it to be ready", SOON, || {
@@ -246,8 +246,8 @@ fn each_container_has_its_own_health_and_exit() -> Result<()> {
 fn the_main_container_starts_when_an_awaited_one_is_ready() -> Result<()> {
     with("awaited", TWO, |cluster| {
         cluster.import("busybox")?;
-        let awaited = json!({"awaited": true, "health": {"tcp": {"port": 80}}});
-        let calls = script("main", "wget -qO- http://localhost/etc/hostname", json!({}));
+        let awaited = json!({"healthcheck": {"tcp": {"port": 80}}});
+        let calls = script("main", "wget -qO- http://localhost/etc/hostname", json!({"dependsOn": ["side"]}));
         for (name, side, code) in [("slow", "sleep 2; exec httpd -f -h /", 0), ("broken", "exit 7", 7)] {
             apply(
                 cluster,
@@ -274,13 +274,13 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
                 "echo {name} >>/v/starts; trap 'echo {name} stops >>/v/starts; exit' TERM; httpd -p {port} -h /etc; \
                  until [ -e /tmp/end ]; do sleep 0.1; done; exit 5"
             );
-            let live = json!({"exec": {"command": ["test", "!", "-e", "/tmp/sick"]}, "every": "1s", "timeout": "1s", "failures": 3});
+            let live = json!({"exec": {"command": ["test", "!", "-e", "/tmp/sick"]}, "interval": "1s", "timeout": "1s", "failureThreshold": 3});
             let volumes = json!([{"name": "v", "mountPath": "/v", "size": "16Mi"}]);
             script(
                 name,
                 &run,
                 if name == "worker" {
-                    json!({"volumes": volumes, "live": live})
+                    json!({"volumes": volumes, "livenessProbe": live})
                 } else {
                     json!({"volumes": volumes})
                 },
@@ -318,7 +318,7 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
         ensure!(cluster.task("app-0")?.restarts == 5, "{:?}", cluster.task("app-0")?);
 
         let containers = [serves("web", 80), script("worker", "exit 6", json!({}))];
-        let spec = json!({"kind": "service", "template": {"stopGrace": "1s", "containers": containers}});
+        let spec = json!({"template": {"terminationGracePeriod": "1s", "containers": containers}});
         let broken =
             json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "app"}, "spec": spec});
         let refused = cluster.ctl_refused(&["apply", "-f", "-", "--wait"], broken.to_string().as_bytes())?;
@@ -333,9 +333,8 @@ fn a_task_migrates_while_its_sidecar_waits_to_restart() -> Result<()> {
         cluster.import("busybox")?;
         let counts = script("main", "while n=$((n + 1)); do echo line $n; sleep 0.1; done", json!({}));
         let side = script("side", "echo started; sleep 1; exit 3", json!({"ports": [{"port": 80}]}));
-        let template =
-            json!({"stopGrace": "0s", "restart": {"backoff": "10s"}, "containers": [counts, side]});
-        let spec = json!({"kind": "service", "template": template});
+        let template = json!({"terminationGracePeriod": "0s", "restart": {"backoff": "10s"}, "containers": [counts, side]});
+        let spec = json!({"template": template});
         cluster.apply(
             &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "loop"}, "spec": spec})
                 .to_string(),
@@ -372,8 +371,8 @@ fn a_sidecar_is_still_watched_while_the_main_container_waits_to_restart() -> Res
             "touch /v/side; until [ -e /v/main ]; do sleep 0.1; done; sleep 2; exit 6",
             volumes,
         );
-        let template = json!({"stopGrace": "0s", "restart": {"backoff": "5m", "backoffMax": "5m"}, "containers": [main, side]});
-        let spec = json!({"kind": "service", "template": template});
+        let template = json!({"terminationGracePeriod": "0s", "restart": {"backoff": "5m", "backoffMax": "5m"}, "containers": [main, side]});
+        let spec = json!({"template": template});
         cluster.apply(
             &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "both"}, "spec": spec})
                 .to_string(),

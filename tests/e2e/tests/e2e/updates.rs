@@ -101,7 +101,7 @@ fn a_new_task_can_be_ready_before_an_old_one_ends() -> Result<()> {
     with("start-first", THREE, |cluster| {
         cluster.import("busybox")?;
         let release = |word: &str| {
-            let policy = "  update: { minReady: 500ms, order: startFirst }\n  mayBeMissing: 0\n";
+            let policy = "  update: { minReady: 500ms, order: startFirst }\n  disruptionBudget: 0\n";
             format!("{}{policy}", shell("web", 2, &format!("echo {word}; {GOOD}")))
         };
         waited(cluster, &release("first"))?;
@@ -124,8 +124,9 @@ fn limits_and_grace_change_while_a_task_runs() -> Result<()> {
         let manifest = shell("web", 1, GOOD);
         waited(cluster, &manifest)?;
         let (before, quota) = (cluster.task("web-0")?, cluster.cpu_quota("web-0")?);
-        let changed =
-            manifest.replace("limits: {", "limits: { cpu: 250m,").replace("stopGrace: 1s", "stopGrace: 2s");
+        let changed = manifest
+            .replace("limits: {", "limits: { cpu: 250m,")
+            .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 2s");
         waited(cluster, &changed)?;
         wait::settled("the new limit", SOON, || {
             let now = cluster.cpu_quota("web-0")?;

@@ -207,10 +207,10 @@ fn a_paused_task_stays_frozen_until_it_is_unpaused_or_stopped() -> Result<()> {
             format!("httpd -p 80 -h /srv/www; {}", COUNT.replace("exit 0", "echo bye > /data/last; exit 0"));
         let side =
             format!("      - {{ name: side, image: busybox:1, args: [sh, -c, {COUNT:?}] }}\n    restart:");
-        let probe = "health: { http: { port: 80, path: / }, every: 1s, timeout: 1s }";
+        let probe = "healthcheck: { http: { port: 80, path: / }, interval: 1s, timeout: 1s }";
         cluster.apply(
             &with_fields("web", &script, &[probe, VOLUME])
-                .replace("stopGrace: 1s", "stopGrace: 60s")
+                .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 60s")
                 .replace("    restart:", &side),
         )?;
         cluster.running("web-0")?;

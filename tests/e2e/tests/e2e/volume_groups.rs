@@ -156,7 +156,9 @@ fn a_compose_volume_follows_its_project() -> Result<()> {
 fn campaign_a_stale_replica_warns_and_its_failover_waits_for_the_user() -> Result<()> {
     with_disks("stale-replica", Size { schedulers: 1, nodes: 3 }, 128, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply(&(counter("copies: 2, copyEvery: 5s, maxLag: 10s") + "  onNodeLoss: restart\n"))?;
+        cluster.apply(
+            &(counter("replicas: 2, replicationInterval: 5s, maxLag: 10s") + "  onNodeLoss: restart\n"),
+        )?;
         let home = cluster.running("db-0")?.node;
         let replica = || {
             wait::until("a replica", TIMEOUT, || {

@@ -173,7 +173,8 @@ fn a_task_goes_on_from_the_second_copy_of_its_data() -> Result<()> {
     with("volume-copied", QUORUM, |cluster| {
         cluster.import("busybox")?;
         let manifest = with_volume(&shell("kept", 1, COUNT), "/data") + "  onNodeLoss: restart\n";
-        let manifest = manifest.replace("mountPath: /data", "mountPath: /data, copies: 2, copyEvery: 5s");
+        let manifest =
+            manifest.replace("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         cluster.apply(&manifest)?;
         let home = cluster.running("kept-0")?.node;
         counts_beyond(cluster, 20)?;

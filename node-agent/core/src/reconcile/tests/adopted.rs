@@ -50,7 +50,7 @@ fn of_a_silent_one_nothing_is_said_and_nothing_is_done_to_it() {
 fn a_silent_one_that_is_to_end_has_its_grace() {
     let mut node = adopted("redis-0@1", Stage::Silent);
     let stop = assignment(&[task(1, Desired::Stop)], &[]);
-    let grace_ms = u64::try_from(template().stop_grace.as_millis()).unwrap();
+    let grace_ms = u64::try_from(template().termination_grace_period.as_millis()).unwrap();
     let todo = reconcile(&stop, &node.observed, 0);
     assert_eq!((todo.actions, todo.wake_at_ms), (vec![], Some(grace_ms)));
     node.now_ms = grace_ms;

@@ -61,9 +61,9 @@ fn start(cluster: &Cluster, rate: u32, copies: u32) -> Result<()> {
         "image": "python:3.11",
         "user": "0",
         "command": ["/usr/bin/python3", "-c", include_str!("copies/writer.py"), rate.to_string()],
-        "volumes": [{ "name": "data", "mountPath": "/data", "size": "1Gi", "copies": copies, "copyEvery": EVERY }],
+        "volumes": [{ "name": "data", "mountPath": "/data", "size": "1Gi", "replicas": copies, "replicationInterval": EVERY }],
     });
-    let spec = json!({ "kind": "service", "template": { "containers": [container], "stopGrace": "0s" } });
+    let spec = json!({ "template": { "containers": [container], "terminationGracePeriod": "0s" } });
     let metadata = json!({ "name": "writer" });
     let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec });
     cluster.apply(&manifest.to_string())?;

@@ -69,7 +69,7 @@ pub(crate) fn measure(report: &mut Report) -> Result<()> {
 
 fn server(name: &str) -> String {
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{kind: service, template: {{stopGrace: 0s, \
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{type: service, template: {{terminationGracePeriod: 0s, \
          containers: [{{name: main, image: '{IMAGE}', command: [/bin/dray-talk, serve, '7000'], \
          ports: [{{port: 7000{}}}]}}]}}}}}}",
         if name == "echo" { ", publish: 7000" } else { "" }

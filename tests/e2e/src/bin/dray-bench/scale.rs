@@ -132,7 +132,7 @@ impl Drop for Hollow {
 
 pub(crate) fn workload(name: &str, replicas: u32) -> Value {
     let container = json!({ "name": "main", "image": "busybox:1" });
-    let spec = json!({ "kind": "service", "replicas": replicas, "template": { "containers": [container] } });
+    let spec = json!({ "replicas": replicas, "template": { "containers": [container] } });
     json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
 }
 

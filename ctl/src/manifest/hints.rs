@@ -1,0 +1,172 @@
+//! What to write instead of a field or value that a user knows from Kubernetes, Compose or an earlier Dray.
+
+/// The section of a manifest, the names that it lacks (separated by spaces), and the advice for them.
+///
+/// A section is the key of the enclosing mapping. All containers are `container`, and all probes are `probe`.
+#[rustfmt::skip]
+const FIELDS: &[(&str, &str, &str)] = &[
+    ("", "stringData", "use `data` for text, and `binaryData` for base64"),
+    ("", "type immutable", "remove it: Dray has no such setting"),
+    ("metadata", "namespace", "remove it: Dray has no namespaces"),
+    ("metadata", "annotations", "use `labels`"),
+
+    ("spec", "kind", "use `type`"),
+    ("spec", "selector serviceName revisionHistoryLimit podManagementPolicy", "remove it: a workload manages its own tasks, DNS name and revisions"),
+    ("spec", "strategy updateStrategy rollingUpdate update_config", "use `update: { order: startFirst, parallelism: 1 }`"),
+    ("spec", "minReadySeconds", "use `update: { minReady: 10s }`"),
+    ("spec", "progressDeadlineSeconds", "use `update: { progressDeadline: 10m }`"),
+    ("spec", "mayBeMissing maxUnavailable minAvailable", "use `disruptionBudget: { maxUnavailable: 1 }`"),
+    ("spec", "hosts extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
+    ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` for placement"),
+    ("spec", "containers initContainers nodeSelector tolerations", "move it into `spec.template`"),
+    ("spec", "image command ports env", "move it into a container: `template: { containers: [{ image: nginx }] }`"),
+    ("spec", "volumes volumeClaimTemplates", VOLUMES),
+    ("spec", "priorityClassName", "use `priority: NUMBER`"),
+    ("spec", "completions parallelism", "move it into `job`, with `type: job`"),
+    ("spec", "activeDeadlineSeconds", "use `job: { activeDeadline: 1h }`"),
+    ("spec", "ttlSecondsAfterFinished", "use `job: { ttlAfterFinished: 1h }`"),
+    ("spec", "backoffLimit", "use `template: { restart: { retries: 3 } }`"),
+    ("spec", "schedule concurrencyPolicy timeZone", "move it into `cron`, with `type: cron`"),
+    ("spec", "jobTemplate", "use `job` and `template`, directly under `spec`"),
+    ("disruptionBudget", "minAvailable", "use `maxUnavailable`"),
+    ("update", "atOnce", "use `parallelism`"),
+    ("update", "deadline progressDeadlineSeconds", "use `progressDeadline: 10m`"),
+    ("update", "maxSurge", "use `order: startFirst` and `parallelism`"),
+    ("update", "maxUnavailable", "use `order: stopFirst` and `parallelism`"),
+    ("update", "type strategy rollingUpdate", "use `order: startFirst` or `stopFirst`, and `parallelism`; every update is a rolling update"),
+    ("update", "delay monitor minReadySeconds", "use `minReady: 10s`"),
+    ("update", "failure_action failureAction", "use `onFailure: rollback` or `pause`"),
+    ("checkpoint", "every", "use `interval`"),
+    ("job", "deadline activeDeadlineSeconds", "use `activeDeadline: 1h`"),
+    ("job", "keepFor ttlSecondsAfterFinished", "use `ttlAfterFinished: 1h`"),
+    ("job", "backoffLimit", "use `template: { restart: { retries: 3 } }`"),
+    ("cron", "ifRunning", "use `concurrencyPolicy: forbid` or `replace`"),
+    ("cron", "startWithin startingDeadlineSeconds", "use `startingDeadline: 1h`"),
+
+    ("template", "spec", "move its fields directly under `template`"),
+    ("template", "metadata", "remove it: tasks get the workload's `metadata.labels`"),
+    ("template", "volumes", VOLUMES),
+    ("template", "stopGrace terminationGracePeriodSeconds", "use `terminationGracePeriod: 30s`"),
+    ("template", "shareProcesses", "use `shareProcessNamespace`"),
+    ("template", "restartPolicy", "use `restart: { mode: always }`"),
+    ("template", "topologySpreadConstraints", "use `topologySpread: [{ key: zone }]`"),
+    ("template", "nodeName", "label the node, and use `nodeSelector`"),
+    ("template", "hostAliases", "use `spec.hostAliases: { NAME: ADDRESS }`"),
+    ("template", "securityContext", "move it into each container"),
+    ("template", "imagePullSecrets", "remove it, and run `clusterctl registry login`"),
+    ("template", "hostNetwork", "not supported; publish ports instead: `ports: [{ port: 80, publish: 8080 }]`"),
+    ("template", "serviceAccountName automountServiceAccountToken dnsPolicy", "remove it: Dray has no such setting"),
+    ("affinity", "nodeAffinity", "use `nodes: [{ require: \"zone in (a,b)\" }]`"),
+    ("affinity", "podAffinity", "use `with: [WORKLOAD]`"),
+    ("affinity", "podAntiAffinity", "use `awayFrom: [WORKLOAD]`"),
+
+    ("container", "health", "use `healthcheck`, or `readinessProbe` if a failure must not restart the container"),
+    ("container", "live", "use `livenessProbe`"),
+    ("container", "startupProbe", "use `startPeriod: 1m` in `healthcheck` or `livenessProbe`"),
+    ("container", "awaited depends_on", "use `dependsOn: [NAME]` in the container that waits"),
+    ("container", "pullPolicy pull_policy", "use `imagePullPolicy`"),
+    ("container", "limits", "use `resources.limits` for CPU and memory, or `ulimits.nofile`, `shmSize` and `ioLimits`"),
+    ("container", "security cap_add cap_drop read_only", "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } }`"),
+    ("container", "volumeMounts", "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and configs"),
+    ("container", "environment envFrom env_file", "use `env: [{ name: A, value: b }, { name: C, secret: NAME/KEY }]`"),
+    ("container", "entrypoint", "use `command`; Docker's command is `args`"),
+    ("container", "restart restartPolicy", "use `restart: { mode: always }` in `template`"),
+    ("container", "lifecycle", "hooks are not supported; use `initContainers`, `stopSignal` and `terminationGracePeriod`"),
+    ("securityContext", "readOnlyRoot", "use `readOnlyRootFilesystem`"),
+    ("securityContext", "addCapabilities", "use `capabilities: { add: [NAME] }`"),
+    ("securityContext", "dropCapabilities", "use `capabilities: { drop: [NAME] }`"),
+    ("securityContext", "runAsUser runAsGroup runAsNonRoot fsGroup", "use the container's `user: \"UID:GID\"`"),
+    ("securityContext", "allowPrivilegeEscalation", "use `noNewPrivileges: true`"),
+    ("securityContext", "privileged", "privileged containers are not supported; use `capabilities.add`"),
+    ("env", "valueFrom", "use `secret: NAME/KEY` or `config: NAME/KEY`"),
+    ("ports", "containerPort targetPort target", "use `port`"),
+    ("ports", "hostPort nodePort published", "use `publish`"),
+    ("volumes", "copies", "use `replicas`"),
+    ("volumes", "copyEvery", "use `replicationInterval`"),
+    ("volumes", "persistentVolumeClaim storage storageClassName accessModes", "use `size: 1Gi`; every task gets a persistent volume of its own"),
+    ("volumes", "source target path", "use `name` and `mountPath`"),
+    ("volumes", "emptyDir", "use the container's `tmpfs: [{ mountPath: /tmp }]`, or a volume that has only `name` and `mountPath`"),
+    ("volumes", "hostPath", "use the container's `hostPaths: [{ path: /srv, mountPath: /srv }]`"),
+    ("volumes", "configMap secret", "use the container's `files: [{ path: /etc/app, config: NAME }]`, or `secret: NAME`"),
+
+    ("probe", "httpGet", "use `http`"),
+    ("probe", "tcpSocket", "use `tcp`"),
+    ("probe", "test command", "use `exec: { command: [pg_isready] }`"),
+    ("probe", "every periodSeconds", "use `interval: 10s`"),
+    ("probe", "timeoutSeconds", "use `timeout: 2s`"),
+    ("probe", "failures retries", "use `failureThreshold`"),
+    ("probe", "starting initialDelaySeconds start_period", "use `startPeriod: 1m`"),
+    ("probe", "successThreshold", "remove it: one success is enough"),
+    ("probe", "disable", "use `healthcheck: none`"),
+    ("http", "httpHeaders", "use `headers: { NAME: VALUE }`"),
+];
+
+const VOLUMES: &str = "declare each volume in the container that mounts it: `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`";
+
+/// A field, the values that it lacks (separated by spaces), and the advice for them.
+#[rustfmt::skip]
+const VALUES: &[(&str, &str, &str)] = &[
+    ("kind", "Deployment StatefulSet ReplicaSet Pod", "use `kind: Workload`"),
+    ("kind", "DaemonSet", "use `kind: Workload` with `spec.type: daemon`"),
+    ("kind", "Job", "use `kind: Workload` with `spec.type: job`"),
+    ("kind", "CronJob", "use `kind: Workload` with `spec.type: cron`"),
+    ("kind", "ConfigMap", "use `kind: Config`"),
+    ("kind", "Service Ingress", "remove this document: every workload has a service IP and a DNS name, and `publish` exposes a port"),
+    ("kind", "PersistentVolumeClaim PersistentVolume", VOLUMES),
+    ("kind", "HorizontalPodAutoscaler", "use the workload's `spec.autoscaling`"),
+    ("kind", "PodDisruptionBudget", "use the workload's `spec.disruptionBudget`"),
+    ("kind", "NetworkPolicy", "use the workload's `spec.allowFrom` and `spec.egress`"),
+    ("imagePullPolicy", "ifMissing missing", "use `ifNotPresent`"),
+    ("concurrencyPolicy", "skip", "use `forbid`"),
+    ("concurrencyPolicy", "allow", "runs can't overlap; use `forbid` or `replace`"),
+    ("mode", "unless-stopped", "use `always`"),
+];
+
+/// Fields that have another shape in Kubernetes or Compose, each written correctly.
+const EXAMPLES: &[&str] = &[
+    "command: [sh, -c, 'echo hello']",
+    "env: [{ name: TZ, value: UTC }]",
+    "ports: [{ port: 80, publish: 8080 }]",
+    "volumes: [{ name: data, mountPath: /data, size: 1Gi }]",
+    "tmpfs: [{ mountPath: /tmp }]",
+    "restart: { mode: always }",
+    "hostAliases: { db: 192.0.2.1 }",
+    "tolerations: [gpu]",
+    "dependsOn: [proxy]",
+    "containers: [{ image: nginx }]",
+];
+
+/// The advice for a field that manifests lack. `path` is like `spec.template.containers[0].volumeMounts`.
+pub(super) fn for_field(path: &str) -> Option<&'static str> {
+    // The fields of a Kubernetes pod spec get the advice for where they belong.
+    let path = path.replace("template.spec.", "template.");
+    let mut keys = keys_innermost_first(&path);
+    let name = keys.next()?;
+    let section = match keys.next().unwrap_or_default() {
+        "containers" | "initContainers" => "container",
+        "healthcheck" | "readinessProbe" | "livenessProbe" => "probe",
+        section => section,
+    };
+    // `get -o yaml` adds a status, whose fields are ignored.
+    lookup(FIELDS, section, name).filter(|_| !path.starts_with("status"))
+}
+
+/// The advice for a value that the field at `path` doesn't accept.
+pub(super) fn for_value(path: &str, value: &str) -> Option<&'static str> {
+    lookup(VALUES, keys_innermost_first(path).next()?, value)
+}
+
+/// How to write the field at `path`.
+pub(super) fn example(path: &str) -> Option<&'static str> {
+    let name = keys_innermost_first(path).next()?;
+    EXAMPLES.iter().copied().find(|example| example.split(':').next() == Some(name))
+}
+
+fn keys_innermost_first(path: &str) -> impl Iterator<Item = &str> {
+    path.rsplit('.').filter_map(|key| key.split('[').next())
+}
+
+fn lookup(table: &[(&str, &str, &'static str)], section: &str, name: &str) -> Option<&'static str> {
+    let has_name = |names: &str| names.split(' ').any(|known| known.eq_ignore_ascii_case(name));
+    table.iter().find(|row| row.0 == section && has_name(row.1)).map(|row| row.2)
+}
