@@ -8,7 +8,7 @@ readonly here
 readonly programs=(dray-scheduler dray-node-agent clusterctl)
 readonly units=(dray-scheduler.service dray-node-agent.service dray-containers.service)
 readonly bin_dir=/usr/local/bin unit_dir=/etc/systemd/system config_dir=/etc/dray
-readonly doc_dir=/usr/local/share/doc/dray modules_file=/etc/modules-load.d/dray.conf
+readonly man_dir=/usr/local/share/man/man1 doc_dir=/usr/local/share/doc/dray modules_file=/etc/modules-load.d/dray.conf
 
 say() { printf '%-11s %s\n' "$1:" "$2"; }
 fail() {
@@ -44,6 +44,9 @@ install_programs() {
         install -m 755 "$from/$program" "$bin_dir/$program.new"
         mv "$bin_dir/$program.new" "$bin_dir/$program"
     done
+    # Cluster API has a clusterctl, too.
+    ln -sfn clusterctl "$bin_dir/dray"
+    "$bin_dir/clusterctl" completion --man "$man_dir"
     say programs "$("$bin_dir/clusterctl" --version) in $bin_dir"
 }
 
@@ -102,7 +105,7 @@ uninstall() {
     # What is left in the agent's cgroup are shims, whose containers have ended.
     systemctl kill --kill-whom=all --signal=KILL dray-node-agent.service 2>/dev/null || true
     for unit in "${units[@]}"; do rm -f "$unit_dir/$unit"; done
-    rm -f "$modules_file" "${programs[@]/#/$bin_dir/}"
+    rm -f "$modules_file" "$bin_dir/dray" "$man_dir"/clusterctl{,-*}.1 "${programs[@]/#/$bin_dir/}"
     rm -rf "$doc_dir"
     systemctl daemon-reload
     say removed "programs and units"

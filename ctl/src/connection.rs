@@ -14,15 +14,18 @@ const SYSTEM_SOCKET: &str = "/run/dray-scheduler/api.sock";
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connection {
+    /// Name of the context to use, instead of the current one (see `clusterctl context`) [env: DRAY_CONTEXT]
+    #[arg(long, global = true, value_name = "CONTEXT")]
+    pub(crate) context: Option<String>,
     /// Address of a scheduler; may be given several times [env: DRAY_SERVER, separated by commas]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub(crate) server: Vec<String>,
     /// Unix socket of a scheduler on this machine [env: DRAY_SOCKET]
     #[arg(long, global = true, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
-    /// Directory with your ca.pem, cert.pem and key.pem [env: DRAY_CONTEXT]
+    /// Directory with your ca.pem, cert.pem and key.pem [env: DRAY_CERT_DIR]
     #[arg(long, global = true, value_name = "DIR")]
-    pub(crate) context: Option<PathBuf>,
+    pub(crate) cert_dir: Option<PathBuf>,
     /// Certificate of the cluster's authority, instead of ca.pem
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
@@ -56,11 +59,11 @@ pub(crate) enum Endpoints {
 pub(crate) enum EndpointsError {
     /// `--server` was given without certificates.
     #[error(
-        "--server needs certificates: add --context DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
+        "--server needs certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
     )]
     NoCertificates,
     /// Certificates were named, but a socket would be used, where they count for nothing.
-    #[error("--context, --ca, --cert and --key need --server HOST:PORT: a Unix socket takes no certificate")]
+    #[error("--cert-dir, --ca, --cert and --key need --server HOST:PORT: a Unix socket takes no certificate")]
     UnusedCertificates,
     /// No scheduler was named, and none was found on this machine.
     #[error(
@@ -115,7 +118,7 @@ impl Connection {
 
     fn endpoints_in(&self, around: &Surroundings<'_>) -> Result<Endpoints, EndpointsError> {
         let has_certificate =
-            [&self.context, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some);
+            [&self.cert_dir, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some);
         match self.choose(around)? {
             Endpoints::Sockets(_) if has_certificate => Err(EndpointsError::UnusedCertificates),
             endpoints => Ok(endpoints),
@@ -153,7 +156,7 @@ impl Connection {
         around: &Surroundings<'_>,
     ) -> Result<Endpoints, EndpointsError> {
         let admin = Some(local.join("admin")).filter(|dir| (around.exists)(dir));
-        let named = self.context.clone().or_else(|| (around.variable)("DRAY_CONTEXT").map(PathBuf::from));
+        let named = self.cert_dir.clone().or_else(|| (around.variable)("DRAY_CERT_DIR").map(PathBuf::from));
         let context = named.or(admin);
         let file = |flag: &Option<PathBuf>, name: &str| {
             let inside = || context.as_ref().map(|dir| dir.join(name));
@@ -169,7 +172,7 @@ impl Connection {
 }
 
 /// Reads an environment variable. An empty variable counts as not set.
-fn variable(name: &str) -> Option<String> {
+pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -202,7 +205,7 @@ mod tests {
         let none = Connection::default();
         let socket = Connection { socket: Some("/s".into()), ..Default::default() };
         let server = Connection { server: vec!["a:1".into()], ..Default::default() };
-        let context = Connection { context: Some("/c".into()), ..server.clone() };
+        let context = Connection { cert_dir: Some("/c".into()), ..server.clone() };
         let key = Connection { key: Some("/k".into()), ..context.clone() };
         let local = ["/l/scheduler-2/api.sock", "/l/admin", SYSTEM_SOCKET];
         let at = ("DRAY_LOCAL_DIR", "/l");
@@ -222,7 +225,7 @@ mod tests {
             (&none, vec![("DRAY_SOCKET", "/e")], local.to_vec(), r#"["/e"]"#),
             (
                 &none,
-                vec![("DRAY_SERVER", "a:1, b:2"), ("DRAY_CONTEXT", "/c")],
+                vec![("DRAY_SERVER", "a:1, b:2"), ("DRAY_CERT_DIR", "/c")],
                 vec![],
                 r#"["a:1", "b:2"] /c/key.pem"#,
             ),
@@ -232,9 +235,9 @@ mod tests {
                 &server,
                 vec![("DRAY_SOCKET", "/e")],
                 vec![],
-                "--server needs certificates: add --context DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key",
+                "--server needs certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key",
             ),
-            (&context, vec![("DRAY_CONTEXT", "/x")], vec![], r#"["a:1"] /c/key.pem"#),
+            (&context, vec![("DRAY_CERT_DIR", "/x")], vec![], r#"["a:1"] /c/key.pem"#),
             (&key, vec![], vec![], r#"["a:1"] /k"#),
         ];
         for (flags, variables, there, expected) in table {

@@ -90,7 +90,7 @@ fn code_name(code: Code) -> &'static str {
 fn hint(code: Code) -> Option<&'static str> {
     match code {
         Code::Unauthenticated => Some(
-            "hint: use the certificate of a user that this cluster's authority has signed (--context, or --cert and --key)",
+            "hint: use the certificate of a user that this cluster's authority has signed (--cert-dir, or --cert and --key)",
         ),
         Code::Unimplemented => Some(
             "hint: the scheduler is older than this clusterctl and doesn't know this request; see `clusterctl version`",

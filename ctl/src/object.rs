@@ -158,7 +158,7 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// What `-o json` and `-o yaml` show of the object. [`crate::output::view`] has the rules for names and values.
+    /// What `-o json` and `-o yaml` show of the object. [`crate::render::view`] has the rules for names and values.
     fn view(&self) -> impl Serialize
     where
         Self: Sized;

@@ -4,49 +4,26 @@
 //! Colours appear only on a terminal, and not with `NO_COLOR`.
 
 pub(crate) mod describe;
-pub(crate) mod diff;
 pub(crate) mod escape;
+mod format;
+mod jsonpath;
 pub(crate) mod migration;
 pub(crate) mod progress;
-pub(crate) mod status;
 pub(crate) mod table;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod text;
-pub(crate) mod view;
 pub(crate) mod word;
 
+pub(crate) use format::{Encoding, Format};
+
 use crate::error::Usage;
-use crate::object::Object;
 use clap::ValueEnum;
 use dray_proto::v1::Stream;
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
-
-/// How results are shown.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
-    /// A table
-    #[default]
-    Table,
-    /// A table with more columns
-    Wide,
-    /// JSON
-    Json,
-    /// YAML
-    Yaml,
-    /// KIND/NAME, one per line
-    Name,
-}
-
-impl Format {
-    /// Whether the format is for people, and not for programs.
-    pub(crate) fn is_for_people(self) -> bool {
-        matches!(self, Format::Table | Format::Wide)
-    }
-}
 
 /// Standard output and standard error of `clusterctl`.
 pub(crate) struct Out {
@@ -162,21 +139,15 @@ impl Out {
         self.note(format_args!("{label} {text}"));
     }
 
-    /// Prints objects. If `single` is set, one object is printed for programs without a list around it.
-    pub(crate) fn objects(&mut self, objects: &[Object], style: Style, single: bool) -> anyhow::Result<()> {
-        match (style.format, objects) {
-            (Format::Table | Format::Wide, _) => self.bytes(table::render(objects, style).as_bytes())?,
-            (Format::Json, [object]) if single => self.json(object)?,
-            (Format::Json, _) => self.json(&view::ListView::of(objects))?,
-            (Format::Yaml, [object]) if single => self.yaml(object)?,
-            (Format::Yaml, _) => self.yaml(&view::ListView::of(objects))?,
-            (Format::Name, _) => {
-                for object in objects {
-                    self.line(format_args!("{}/{}", object.kind().word(), object.name()))?;
-                }
+    /// Prints a value for other programs to read.
+    pub(crate) fn data(&mut self, encoding: Encoding, value: &impl Serialize) -> anyhow::Result<()> {
+        match encoding {
+            Encoding::Json => self.json(value),
+            Encoding::Yaml => self.yaml(value),
+            Encoding::JsonPath(template) => {
+                Ok(self.bytes(template.render(&serde_json::to_value(value)?).as_bytes())?)
             }
         }
-        Ok(())
     }
 
     /// Prints a value as JSON.

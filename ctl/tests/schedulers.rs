@@ -65,7 +65,7 @@ fn a_write_is_tried_elsewhere_with_the_same_request_id() {
             ..Default::default()
         });
     let file = manifest(&schedulers, &["redis"]);
-    let (code, out, err) = schedulers.run(&format!("apply -f {file}"));
+    let (code, out, err) = schedulers.run(&format!("apply --no-wait -f {file}"));
     assert_eq!((code, out.as_str(), err.as_str()), (0, "workload/redis created\n", ""));
     assert_eq!(first.all(), second.all());
     assert!(first.all().len() == 1 && !first.all()[0].is_empty());
@@ -101,7 +101,7 @@ fn nothing_is_applied_when_one_document_is_refused() {
         ..Default::default()
     });
     let file = manifest(&schedulers, &["a", "b", "c"]);
-    let (code, out, err) = schedulers.run(&format!("apply -f {file}"));
+    let (code, out, err) = schedulers.run(&format!("apply --no-wait -f {file}"));
     assert_eq!((code, out.as_str()), (1, ""));
     let first = format!("error: {file}:19:22: spec.template.containers[0].image: there is no such image\n");
     assert!(err.starts_with(&first), "{err}");
@@ -244,7 +244,7 @@ fn one_that_is_refused_is_named_and_the_others_begin() {
         }),
         ..Default::default()
     };
-    let (code, out, err) = Schedulers::new().with(script(asked.clone())).run("migrate a-0 b-0 c-0");
+    let (code, out, err) = Schedulers::new().with(script(asked.clone())).run("migrate --no-wait a-0 b-0 c-0");
     assert_eq!(asked.all(), ["a-0", "b-0", "c-0"]);
     assert_eq!(code, 1);
     assert!(
@@ -253,11 +253,12 @@ fn one_that_is_refused_is_named_and_the_others_begin() {
     );
     assert!(err.contains("warning: b-0 does not move: b-0 does not run (NotMovable)"), "{err}");
     assert!(err.contains("begun all the same: migration/m-a-0, migration/m-c-0"), "{err}");
-    let (code, out, err) = Schedulers::new().with(script(asked.clone())).run("migrate b-0 b-0 -o json");
+    let (code, out, err) =
+        Schedulers::new().with(script(asked.clone())).run("migrate --no-wait b-0 b-0 -o json");
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, json["items"].as_array().map(Vec::len)), (1, Some(0)), "{err}");
     assert!(err.contains("no migration has begun"), "{err}");
-    let (code, out, err) = Schedulers::new().with(script(asked)).run("migrate b-0");
+    let (code, out, err) = Schedulers::new().with(script(asked)).run("migrate --no-wait b-0");
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.starts_with("error: b-0 does not run (NotMovable)"), "{err}");
 }
@@ -498,9 +499,9 @@ fn a_move_that_nothing_needs_is_no_error_and_a_refusal_names_the_flag() {
         }),
         ..Default::default()
     });
-    let (code, out, err) = schedulers.run("migrate -l app=redis --to node-2");
+    let (code, out, err) = schedulers.run("migrate --no-wait -l app=redis --to node-2");
     assert_eq!((code, out.as_str(), err.as_str()), (0, "", "all of these tasks run on node-2 already\n"));
-    let (code, _, err) = schedulers.run("migrate redis-0 --copy-timeout 1ms");
+    let (code, _, err) = schedulers.run("migrate --no-wait redis-0 --copy-timeout 1ms");
     assert_eq!((code, err.as_str()), (1, "error: --copy-timeout: 1ms is out of range (Invalid)\n"));
 }
 

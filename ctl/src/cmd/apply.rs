@@ -3,19 +3,24 @@
 //! `apply` reads all manifests and checks them, then lets a scheduler check them.
 //! It changes something only if all of them are right.
 
-use super::project::{self, Building};
-use super::waiting::{Wanted, until_ready};
-use super::{dry_suffix, project_volumes, request_id, secret, style};
+pub(super) mod project;
+mod project_volumes;
+
+use super::{dry_suffix, request_id, secret, style};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Refusal};
 use crate::manifest::{self, ComposeArgs, Document, Manifests, Problem, Problems, SecretDocument, Status};
 use crate::object::Object;
-use crate::output::{Format, Out, diff, word};
+use crate::output::{Format, Out, word};
+use crate::render::diff;
+use crate::wait::WaitFlags;
+use crate::wait::{Wanted, until_ready};
 use dray_compose::Project;
 use dray_proto::status::details;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutSecretRequest};
+use project::Building;
 use std::process::ExitCode;
 use tonic::Code;
 
@@ -43,11 +48,10 @@ pub(crate) struct Args {
     /// Show the changes
     #[arg(long)]
     diff: bool,
-    /// Wait until all tasks are ready, and have stayed so for a moment
-    #[arg(long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
     #[command(flatten)]
     compose: ComposeArgs,
@@ -59,7 +63,7 @@ pub(crate) struct Args {
 impl Args {
     /// The arguments of `apply -f PATH`.
     pub(super) fn of_file(path: &std::path::Path) -> Args {
-        Args { files: vec![path.display().to_string()], ..Args::default() }
+        Args { files: vec![path.display().to_string()], wait: WaitFlags::NO_WAIT, ..Args::default() }
     }
 }
 
@@ -115,7 +119,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         objects.extend(responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload));
         out.objects(&objects, style(args.output), objects.len() == 1)?;
     }
-    if args.wait && !args.dry_run {
+    if args.wait.is_enabled() && !args.dry_run {
         let workloads = responses.iter().filter_map(|response| response.workload.as_ref());
         let wanted = workloads.map(Wanted::of).collect();
         until_ready(&client, wanted, out).await?;

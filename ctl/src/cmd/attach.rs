@@ -2,10 +2,10 @@
 
 mod keys;
 
-use super::container::{Named, containers, next, open_streams};
 use super::exec::{size, stopped};
 use crate::client::Client;
 use crate::output::Out;
+use crate::stream::container::{Named, containers, next, open_streams};
 use crate::terminal::Raw;
 use anyhow::Context;
 use dray_proto::v1::attach_request::Message as Input;

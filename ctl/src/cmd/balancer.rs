@@ -1,9 +1,9 @@
 //! `balancer`: shows and changes how the cluster balances load.
 
-use super::container::Listing;
 use super::request_id;
 use crate::client::Client;
 use crate::output::{Out, describe};
+use crate::stream::container::Listing;
 use dray_model::balancer as model;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::{BalancerMode, ConfigureBalancerRequest, GetBalancerSettingsRequest};

@@ -4,12 +4,13 @@ mod create;
 mod file;
 
 use super::delete::{self, How};
-use super::waiting::until_restored;
-use super::{dry_suffix, get, request_id, style, within};
+use super::{dry_suffix, get, request_id, style};
 use crate::client::Client;
 use crate::cmd::describe;
 use crate::object::{Kind, Object, Target, bare};
 use crate::output::{Format, Out};
+use crate::wait::WaitFlags;
+use crate::wait::{until_restored, within};
 use clap::Subcommand;
 use dray_proto::v1::RestoreCheckpointRequest;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
@@ -90,9 +91,8 @@ enum Command {
         /// Start a new workload with this name, and leave the task as it is
         #[arg(long = "as", value_name = "WORKLOAD", default_value = "", hide_default_value = true)]
         as_workload: String,
-        /// Wait until the task runs
-        #[arg(long)]
-        wait: bool,
+        #[command(flatten)]
+        wait: WaitFlags,
         /// Check everything, change nothing
         #[arg(long)]
         dry_run: bool,
@@ -127,7 +127,7 @@ enum Command {
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
 }
@@ -142,7 +142,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         }
         Command::Restore { name, as_workload, wait, dry_run } => {
             let task = restore(client, name, as_workload, *dry_run, out).await?;
-            if *wait && !dry_run {
+            if wait.is_enabled() && !dry_run {
                 let restored = async |out: &mut Out| until_restored(client, &task, out).await;
                 within(client, "waiting for the task", out, restored).await?;
             }

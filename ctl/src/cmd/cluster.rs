@@ -1,12 +1,15 @@
 //! `cluster`: shows the status of the cluster, founds a new one, and makes its certificates.
 
-use super::{certificate, style};
+mod certificate;
+
+use super::style;
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::CallError;
 use crate::object::{self, Kind};
-use crate::output::status::{has_majority, is_led};
 use crate::output::{self, Format, Out};
+use crate::render;
+use crate::render::status::{has_majority, is_led};
 use clap::Subcommand;
 use dray_proto::v1::cluster_client::ClusterClient;
 use dray_proto::v1::{BootstrapRequest, ResumeRequest, StatusRequest, StatusResponse};
@@ -53,7 +56,7 @@ enum Command {
     #[command(after_help = EXAMPLES)]
     Status {
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// Found a new cluster on schedulers that have no data yet
@@ -142,6 +145,6 @@ async fn show(format: Format, client: &Client, out: &mut Out) -> anyhow::Result<
     };
     let nodes = object::last_known(client, Kind::Node, "").await?;
     let tasks = object::last_known(client, Kind::Task, "").await?;
-    output::status::print(out, &cluster, &nodes, &tasks, style(format))?;
-    Ok(if output::status::is_well(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    render::status::print(out, &cluster, &nodes, &tasks, style(format))?;
+    Ok(if render::status::is_well(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,12 +1,13 @@
 //! `commit`: makes an image of what a container has written.
 
-use super::container::{Named, containers};
-use super::{INTERRUPTED, pause, style, unless_interrupted};
+use super::{INTERRUPTED, pause, style};
 use crate::client::{Client, Patience};
 use crate::object::{self, Kind, Object};
 use crate::output::progress::Waiting;
 use crate::output::text::bytes;
 use crate::output::{Format, Out};
+use crate::stream::container::{Named, containers};
+use crate::wait::unless_interrupted;
 use anyhow::Context;
 use dray_proto::v1::{CommitRequest, Image, TaskPhase};
 use std::process::ExitCode;
@@ -36,7 +37,7 @@ pub(crate) struct Args {
     #[arg(long)]
     no_pause: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 

@@ -1,30 +1,48 @@
-//! `completion`: prints a script by which a shell completes the command line.
+//! `completion`: prints a shell's completion script, or writes the man pages.
 
-use crate::args::Cli;
 use crate::output::Out;
-use clap::CommandFactory;
-use clap_complete::Shell;
+use anyhow::Context;
+use clap_complete::env::Shells;
+use std::path::PathBuf;
 use std::process::ExitCode;
+
+/// The script runs `clusterctl` with this environment variable to get the candidates.
+pub(crate) const VARIABLE: &str = "DRAY_COMPLETE";
 
 const EXAMPLES: &str = "\
 Examples:
+  # Complete commands, flags and the names of objects. Put the line into ~/.bashrc or ~/.zshrc
   source <(clusterctl completion bash)
-  clusterctl completion zsh > \"${fpath[1]}/_clusterctl\"
-  clusterctl completion fish > ~/.config/fish/completions/clusterctl.fish";
+  source <(clusterctl completion zsh)
+  clusterctl completion fish | source
 
-/// The arguments of `completion`.
+  # Write the man pages
+  clusterctl completion --man /usr/local/share/man/man1";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// The shell
-    #[arg(value_enum)]
-    shell: Shell,
+    #[arg(value_parser = ["bash", "zsh", "fish", "elvish", "powershell"], required_unless_present = "man")]
+    shell: Option<String>,
+    /// Write man pages into this directory instead
+    #[arg(long, value_name = "DIR", conflicts_with = "shell")]
+    man: Option<PathBuf>,
 }
 
-/// Runs `completion`.
-pub(crate) fn run(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: &Args, command: clap::Command, out: &mut Out) -> anyhow::Result<ExitCode> {
+    if let Some(dir) = &args.man {
+        let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
+        written.with_context(|| format!("failed to write man pages to {}", dir.display()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let shells = Shells::builtins();
+    let shell = args.shell.as_deref().and_then(|name| shells.completer(name)).context("unsupported shell")?;
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "clusterctl", &mut script);
+    // The binary is installed under both names.
+    for name in ["clusterctl", "dray"] {
+        shell.write_registration(VARIABLE, name, name, name, &mut script)?;
+    }
     out.bytes(&script)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,13 +1,14 @@
 //! `cp`: copies files between this machine and a container. What comes from a container isn't trusted: `container_archive`
 //! unpacks it only at the place that the user has named.
 
-use super::container::{containers, next, open_streams, reference};
-use super::{INTERRUPTED, unless_interrupted};
+use super::INTERRUPTED;
 use crate::client::Client;
 use crate::error::Usage;
 use crate::output::Out;
 use crate::output::escape::printable;
 use crate::output::progress::Receiving;
+use crate::stream::container::{containers, next, open_streams, reference};
+use crate::wait::unless_interrupted;
 use anyhow::Context;
 use bytes::Bytes;
 use container_archive::{Destination, pack, top_name, unpack};

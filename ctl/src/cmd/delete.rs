@@ -1,6 +1,7 @@
 //! `delete`: deletes objects of any kind that users may delete.
 
-use super::{dry_suffix, project, request_id, within};
+use super::apply::project;
+use super::{dry_suffix, request_id};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Usage};
@@ -8,6 +9,8 @@ use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, Deletion, Kind, Object, Target};
 use crate::output::Out;
 use crate::output::progress::Waiting;
+use crate::wait::WaitFlags;
+use crate::wait::within;
 use dray_model::secret::SecretId;
 use dray_proto::v1::{Task, TaskPhase};
 use std::process::ExitCode;
@@ -43,12 +46,8 @@ pub(crate) struct Args {
     /// Delete the workloads, secrets and configurations of these manifests or Compose files
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
-    /// Begin, and return at once
-    #[arg(long)]
-    no_wait: bool,
-    /// Wait until the deleted objects no longer exist. This is the default
-    #[arg(long, hide = true, conflicts_with = "no_wait")]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Check everything, change nothing
     #[arg(long)]
     dry_run: bool,
@@ -100,10 +99,10 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         }
     }
     if lingers(deleted.kind) && !args.dry_run {
-        if !args.no_wait {
+        if args.wait.is_enabled() {
             within(&client, "deleting", out, async |out| until_gone(&client, &deleted, out).await).await?;
         }
-        let done = if args.no_wait { "is being deleted" } else { "deleted" };
+        let done = if !args.wait.is_enabled() { "is being deleted" } else { "deleted" };
         for name in &deleted.names {
             out.line(format_args!("{}/{name} {done}", deleted.kind.word()))?;
         }

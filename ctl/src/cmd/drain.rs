@@ -1,13 +1,15 @@
 //! `drain`: moves all tasks away from a node. First it prints which tasks can move, and why others can't.
 
-use super::connections;
 use super::cordon::node_request;
-use super::{INTERRUPTED, dry_suffix, unless_interrupted, within};
+use super::{INTERRUPTED, dry_suffix};
 use crate::client::Client;
+use crate::connections;
 use crate::object::{self, Kind, Object};
 use crate::output::migration::{figures, is_over, reason};
 use crate::output::progress::{Waiting, doing};
 use crate::output::{Out, table};
+use crate::wait::WaitFlags;
+use crate::wait::{unless_interrupted, within};
 use crate::watch::{Change, Watch};
 use dray_proto::v1::nodes_client::NodesClient;
 use dray_proto::v1::{Blocked, DrainResponse, Liveness, Migration, MigrationPhase, NodeRequest, TaskPhase};
@@ -47,12 +49,8 @@ pub(crate) struct Args {
     /// The node
     #[arg(value_name = "NODE")]
     node: String,
-    /// Begin, and return at once
-    #[arg(long)]
-    no_wait: bool,
-    /// Wait until no more tasks move. This is the default
-    #[arg(short, long, hide = true, conflicts_with = "no_wait")]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Wait as long as this for connections between tasks and the outside that still pass through the node
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "no_wait")]
     connections: Option<Duration>,
@@ -71,7 +69,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         out.note(NOT_INSIDE);
         return Ok(if plan.blocked.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
-    if args.no_wait {
+    if !args.wait.is_enabled() {
         return Ok(ExitCode::SUCCESS);
     }
     let what = format!("node/{node} goes on draining; waiting for it");

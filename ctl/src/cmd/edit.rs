@@ -1,11 +1,14 @@
 //! `edit`: opens a workload's manifest in an editor, and applies what the user saves.
 
-use super::{apply, unless_interrupted, workloads};
+use super::{apply, workloads};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::Usage;
+use crate::object::Object;
 use crate::object::{self, Kind};
 use crate::output::{Out, yaml};
+use crate::wait::unless_interrupted;
+use crate::wait::{WaitFlags, Wanted, until_ready};
 use anyhow::{Context, ensure};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -27,6 +30,8 @@ pub(crate) struct Args {
     /// The workload
     #[arg(required = true, num_args = 1..=2, value_name = "WORKLOAD")]
     target: Vec<String>,
+    #[command(flatten)]
+    wait: WaitFlags,
 }
 
 /// Runs `edit`.
@@ -59,7 +64,14 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
             path.display()
         )),
     }
-    applied
+    let code = applied?;
+    let client = Client::new(connection)?;
+    if args.wait.is_enabled()
+        && let Object::Workload(workload) = object::get(&client, Kind::Workload, name).await?
+    {
+        until_ready(&client, vec![Wanted::last_asked_for(&workload)], out).await?;
+    }
+    Ok(code)
 }
 
 /// Writes a manifest to a new temporary file that only this user can read. The caller removes the file.

@@ -1,10 +1,10 @@
 //! `exec`: runs a command in the container of a task, with a terminal if the user wants one.
 
-use super::container::open_streams;
 use crate::client::Client;
 use crate::error::{CallError, Usage};
 use crate::object::{Kind, bare};
 use crate::output::Out;
+use crate::stream::container::open_streams;
 use crate::terminal::{self, Raw};
 use anyhow::Context;
 use dray_proto::v1::exec_request::Message as Input;
@@ -186,7 +186,7 @@ pub(super) async fn stopped(terminated: &mut Signal, hung_up: &mut Signal) -> u8
 
 #[cfg(test)]
 mod tests {
-    use crate::args::{Cli, Command};
+    use crate::cli::{Cli, Command};
     use clap::Parser;
 
     #[test]

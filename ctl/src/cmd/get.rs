@@ -7,7 +7,10 @@ use super::{now_ms, style};
 use crate::client::Client;
 use crate::error::{CallError, Usage};
 use crate::object::{self, Kind, Object, Target, known_kinds};
-use crate::output::{Format, Out, Style, table, view};
+use crate::output::Encoding;
+use crate::output::{Format, Out, Style, table};
+use crate::render;
+use crate::render::view;
 use crate::watch::{Change, Watch};
 use filter::Filter;
 use std::collections::BTreeSet;
@@ -49,7 +52,7 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Args)]
 pub(super) struct Listing {
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
     /// Print each object again when it changes
     #[arg(short, long)]
@@ -64,9 +67,38 @@ pub(super) struct Listing {
 
 /// Runs `get`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    if args.target == ["all"] {
+        return show_all(args, client, out).await;
+    }
     let mut target = Target::parse(&args.target)?;
     let filter = args.filter.clone().fitted_to(&mut target)?;
     show(target, &filter, &args.listing, client, out).await
+}
+
+/// Runs `get all`, which lists workloads, tasks and volumes.
+async fn show_all(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+    let Listing { output, watch, selector, no_headers } = &args.listing;
+    if *watch || args.filter != Filter::default() {
+        return Err(
+            Usage("`get all` can't watch or filter; name one kind, as in `get tasks -w`".into()).into()
+        );
+    }
+    let mut lists = Vec::new();
+    for kind in [Kind::Workload, Kind::Task, Kind::Volume] {
+        lists.push(object::list(client, kind, selector).await?);
+    }
+    lists.retain(|list| !list.is_empty());
+    let style = Style { headers: !no_headers, ..style(*output) };
+    if !output.is_for_people() {
+        out.objects(&lists.concat(), style, false)?;
+    } else if lists.is_empty() {
+        out.note("No workloads, tasks or volumes found.");
+    } else {
+        out.bytes(
+            lists.iter().map(|list| render::table(list, style)).collect::<Vec<_>>().join("\n").as_bytes(),
+        )?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Lists all objects of a kind, as `get` does.
@@ -161,11 +193,12 @@ async fn follow(
         }
         match style.format {
             Format::Table | Format::Wide => columns.row(out, &object, removed)?,
-            Format::Json => out.json_line(&view::ChangeView { object: &object, removed })?,
-            Format::Yaml => {
+            Format::Data(Encoding::Json) => out.json_line(&view::ChangeView { object: &object, removed })?,
+            Format::Data(Encoding::Yaml) => {
                 out.line("---")?;
                 out.yaml(&view::ChangeView { object: &object, removed })?;
             }
+            Format::Data(jsonpath) => out.data(jsonpath, &view::ChangeView { object: &object, removed })?,
             Format::Name => {
                 let gone = if removed { " removed" } else { "" };
                 out.line(format_args!("{}/{}{gone}", object.kind().word(), object.name()))?;
@@ -210,7 +243,7 @@ impl Columns {
             return Ok(());
         }
         let style = Style { now_ms: now_ms(), ..self.style };
-        let mut cells = table::row(object, style.format == Format::Wide, style.now_ms);
+        let mut cells = render::row(object, style.format == Format::Wide, style.now_ms);
         if removed && let Some(name) = cells.first_mut() {
             name.push_str(" (removed)");
         }
@@ -224,12 +257,12 @@ impl Columns {
     fn flush(&mut self, out: &mut Out) -> std::io::Result<()> {
         let Some(first) = self.first.take() else { return Ok(()) };
         let wide = self.style.format == Format::Wide;
-        let heading = table::heading(self.kind, wide);
-        let rows: Vec<_> = first.iter().map(|object| table::row(object, wide, self.style.now_ms)).collect();
+        let heading = render::heading(self.kind, wide);
+        let rows: Vec<_> = first.iter().map(|object| render::row(object, wide, self.style.now_ms)).collect();
         let titles = heading.iter().map(|title| (*title).to_owned()).collect();
         self.widths = table::widths(&[], rows.iter().chain(std::iter::once(&titles)));
         if !first.is_empty() {
-            return out.bytes(table::render(&first, self.style).as_bytes());
+            return out.bytes(render::table(&first, self.style).as_bytes());
         }
         out.bytes(table::plain(if self.style.headers { &heading } else { &[] }, rows).as_bytes())
     }

@@ -12,11 +12,11 @@ pub(crate) use remote::ensure;
 use super::delete::{self, How};
 use super::style;
 use crate::client::{Client, Patience};
-use crate::cmd::pieces::{Sent, pieces};
 use crate::object::{self, Kind, Object, Target};
 use crate::output::progress::Sending;
 use crate::output::text::bytes;
 use crate::output::{Format, Out};
+use crate::stream::upload::{Sent, pieces};
 use anyhow::Context;
 use clap::Subcommand;
 use dray_proto::v1::images_client::ImagesClient;
@@ -89,7 +89,7 @@ enum Command {
         /// The new name
         target: String,
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// Show how an image's containers are run
@@ -113,14 +113,14 @@ enum Command {
         #[arg(long, value_name = "REFERENCE", default_value = "", hide_default_value = true)]
         name: String,
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// List images
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
     List {
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// Delete images
@@ -212,7 +212,7 @@ fn report(out: &mut Out, images: Vec<Image>, done: &str, format: Format) -> anyh
                 out.line(format_args!("image/{reference} {done}: {digest}, {}", bytes(size_bytes)))?;
             }
         }
-        Format::Json | Format::Yaml | Format::Name => {
+        Format::Data(_) | Format::Name => {
             let single = images.len() == 1;
             let images: Vec<Object> = images.into_iter().map(Object::Image).collect();
             out.objects(&images, style(format), single)?;

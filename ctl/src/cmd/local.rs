@@ -87,7 +87,7 @@ enum Command {
     #[command(after_help = STATUS_EXAMPLES)]
     Status {
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// Send a signal to a scheduler or an agent

@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::error::{CallError, Refusal, Usage};
 use crate::object::{self, Kind, Object, bare};
 use crate::output::{Format, Out};
+use crate::wait::WaitFlags;
 use clap::ValueEnum;
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_model::validate::{BANDWIDTH_MIN, Violation};
@@ -63,14 +64,13 @@ pub(crate) struct Args {
     group: bool,
     #[command(flatten)]
     terms: TermsArgs,
-    /// Wait until the migrations have ended, and show their progress
-    #[arg(short, long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Check whether the tasks can move, and how long they would pause; change nothing
     #[arg(long)]
     dry_run: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
@@ -237,13 +237,13 @@ async fn follow_or_show(
     out: &mut Out,
 ) -> anyhow::Result<ExitCode> {
     let quiet = !args.output.is_for_people();
-    let follows = args.wait && !migrations.is_empty();
+    let follows = args.wait.is_enabled() && !migrations.is_empty();
     if quiet && !follows {
         return show(args, migrations, out);
     }
     if !quiet {
         for migration in &migrations {
-            let begun = if args.wait { "" } else { " begun" };
+            let begun = if args.wait.is_enabled() { "" } else { " begun" };
             out.line(format_args!("migration/{}{begun}: {}", migration.name, path(migration)))?;
         }
     }
@@ -263,7 +263,7 @@ async fn follow(
     let code = follow::exit_code(&ended);
     match args.output {
         Format::Table | Format::Wide => follow::sum_up(client, &ended, args.output, out).await?,
-        Format::Json | Format::Yaml | Format::Name => drop(show(args, ended, out)?),
+        Format::Data(_) | Format::Name => drop(show(args, ended, out)?),
     }
     Ok(code)
 }

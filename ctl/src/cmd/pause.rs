@@ -1,10 +1,11 @@
 //! `pause` and `unpause`: freeze all processes of tasks, and let them run again.
 
 use super::wait::until;
-use super::{request_id, style, within};
+use super::{request_id, style};
 use crate::client::Client;
 use crate::object::{Kind, Object, bare};
 use crate::output::{Format, Out};
+use crate::wait::within;
 use anyhow::{Context, ensure};
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{PauseTaskRequest, Task};
@@ -27,7 +28,7 @@ pub(crate) struct Args {
     #[arg(required = true, value_name = "TASK")]
     tasks: Vec<String>,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 

@@ -1,10 +1,10 @@
 //! `port-forward`: ports of this machine that lead to ports of a task or workload.
 
-use super::forward::Line;
 use crate::client::Client;
 use crate::error::Usage;
 use crate::object::{self, Kind, Target};
 use crate::output::Out;
+use crate::stream::forward::Line;
 use anyhow::Context as _;
 use std::net::IpAddr;
 use std::process::ExitCode;

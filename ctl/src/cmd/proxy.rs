@@ -1,8 +1,8 @@
 //! `proxy`: a SOCKS server by which programs on this machine reach all tasks and workloads by name (RFC 1928).
 
-use super::forward::Line;
 use crate::client::Client;
 use crate::output::Out;
+use crate::stream::forward::Line;
 use anyhow::{Context as _, bail};
 use fast_socks5::server::Socks5ServerProtocol;
 use fast_socks5::util::target_addr::TargetAddr;

@@ -4,8 +4,9 @@ use super::migrate::follow;
 use super::{INTERRUPTED, request_id};
 use crate::client::Client;
 use crate::output::text::count;
-use crate::output::view::RebalanceView;
 use crate::output::{Format, Out, table};
+use crate::render::view::RebalanceView;
+use crate::wait::WaitFlags;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::{LoadShares, RebalanceRequest, RebalanceResponse};
 use std::process::ExitCode;
@@ -34,14 +35,13 @@ pub(crate) struct Args {
     /// How many tasks to move at most, 1 to 100
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     moves: u32,
-    /// Begin, and return at once
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Show what would move, and change nothing
     #[arg(long)]
     dry_run: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
@@ -55,7 +55,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         show(out, args, &plan)?;
     }
     let mut code = ExitCode::SUCCESS;
-    if !(args.dry_run || args.no_wait || plan.migrations.is_empty()) {
+    if args.wait.is_enabled() && !args.dry_run && !plan.migrations.is_empty() {
         let Some(ended) = follow::until_ended(&plan.migrations, client, out).await? else {
             return Ok(ExitCode::from(INTERRUPTED));
         };
@@ -67,8 +67,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     }
     match args.output {
         Format::Table | Format::Wide => {}
-        Format::Json => out.json(&RebalanceView::of(&plan))?,
-        Format::Yaml => out.yaml(&RebalanceView::of(&plan))?,
+        Format::Data(encoding) => out.data(encoding, &RebalanceView::of(&plan))?,
         Format::Name => {
             plan.migrations.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name)))?
         }

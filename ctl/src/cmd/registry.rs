@@ -54,7 +54,7 @@ enum Command {
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
     List {
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// Forget a registry's login
@@ -187,8 +187,7 @@ async fn list(client: &Client, format: Format, out: &mut Out) -> anyhow::Result<
     let all = client.call(ask).await?.registries;
     let items = json!({ "items": all.iter().map(view).collect::<Vec<_>>() });
     match format {
-        Format::Json => out.json(&items)?,
-        Format::Yaml => out.yaml(&items)?,
+        Format::Data(encoding) => out.data(encoding, &items)?,
         Format::Name => {
             all.iter().try_for_each(|registry| out.line(format_args!("registry/{}", registry.host)))?
         }

@@ -1,10 +1,11 @@
 //! `restart`: replaces the tasks of a workload by new ones of the same template, one after the other.
 
-use super::waiting::{Wanted, until_ready};
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
 use crate::object::{self, Kind, Object};
 use crate::output::Out;
+use crate::wait::WaitFlags;
+use crate::wait::{Wanted, until_ready};
 use dray_model::image::PullPolicy;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, RestartWorkloadRequest};
@@ -25,9 +26,8 @@ pub(crate) struct Args {
     /// The workloads
     #[arg(required = true, value_name = "WORKLOAD")]
     target: Vec<String>,
-    /// Wait until all new tasks are ready
-    #[arg(long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Check everything, change nothing
     #[arg(long)]
     dry_run: bool,
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} restarting{dry}"))?;
     }
-    if args.wait && !args.dry_run {
+    if args.wait.is_enabled() && !args.dry_run {
         until_ready(client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)

@@ -1,6 +1,6 @@
 //! `rollout`: follows the update of a workload, holds it up, and goes back to an earlier revision.
 
-use super::waiting::{Wanted, until_ready, why_failed};
+use super::restart;
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
 use crate::error::CallError;
@@ -8,6 +8,8 @@ use crate::object::{self, Kind, Object, is_job, runs};
 use crate::output::Out;
 use crate::output::table::plain;
 use crate::output::text::{age, now_ms};
+use crate::wait::WaitFlags;
+use crate::wait::{Wanted, until_ready, why_failed};
 use clap::Subcommand;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{HoldUpdateRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload};
@@ -63,6 +65,8 @@ enum Command {
     /// Go back to an earlier revision
     #[command(after_help = UNDO_EXAMPLES)]
     Undo(Undo),
+    /// Replace all tasks of a workload by a rolling update, like `clusterctl restart`
+    Restart(restart::Args),
     /// Replace no more tasks for now
     #[command(after_help = HOLD_EXAMPLES)]
     Pause {
@@ -84,9 +88,8 @@ struct Undo {
     /// The revision to go back to; without it the last one that was another and hasn't failed
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
-    /// Wait until all tasks are ready
-    #[arg(long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Check everything, change nothing
     #[arg(long)]
     dry_run: bool,
@@ -100,6 +103,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             until_ready(client, vec![Wanted::last_asked_for(&found)], out).await?;
         }
         Command::History { workload } => history(&find(client, workload).await?, out)?,
+        Command::Restart(args) => return restart::run(args, client, out).await,
         Command::Undo(args) => undo(args, client, out).await?,
         Command::Pause { workload } => hold(workload, true, client, out).await?,
         Command::Resume { workload } => hold(workload, false, client, out).await?,
@@ -135,7 +139,7 @@ async fn undo(args: &Undo, client: &Client, out: &mut Out) -> anyhow::Result<()>
         "workload/{name} goes back to revision {like}, as revision {}{dry}",
         undone.revision
     ))?;
-    if args.wait && !args.dry_run {
+    if args.wait.is_enabled() && !args.dry_run {
         until_ready(client, vec![Wanted::of(&undone)], out).await?;
     }
     Ok(())

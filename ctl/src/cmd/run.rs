@@ -6,12 +6,13 @@
 
 mod docker;
 
-use super::{INTERRUPTED, delete, exec, logs, request_id, unless_interrupted};
+use super::{INTERRUPTED, delete, exec, logs, request_id};
 use crate::client::Client;
 use crate::error::Usage;
 use crate::object::{self, Kind, Object, Target, task_status};
 use crate::output::Out;
 use crate::output::progress::Waiting;
+use crate::wait::unless_interrupted;
 use crate::watch::{Change, Watch};
 use anyhow::Context;
 use dray_model::image::PullPolicy;
@@ -132,7 +133,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     applied.warnings.iter().for_each(|warning| out.warning(warning));
     if args.detach {
         if let Err(why) =
-            super::within(client, "the start", out, async |out| until_begun(client, &name, out).await).await?
+            crate::wait::within(client, "the start", out, async |out| until_begun(client, &name, out).await)
+                .await?
         {
             out.warning(format_args!("the container of workload/{name} can't be started: {why}"));
             return Ok(ExitCode::from(NOT_RUN));

@@ -1,9 +1,10 @@
 //! `scale`: changes how many tasks a workload has.
 
-use super::waiting::{Wanted, until_ready};
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
 use crate::output::Out;
+use crate::wait::WaitFlags;
+use crate::wait::{Wanted, until_ready};
 use dray_proto::v1::ScaleWorkloadRequest;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use std::process::ExitCode;
@@ -25,9 +26,8 @@ pub(crate) struct Args {
     /// How many tasks each workload shall have
     #[arg(long, value_name = "N")]
     replicas: u32,
-    /// Wait until that many tasks are ready
-    #[arg(long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Check everything, change nothing
     #[arg(long)]
     dry_run: bool,
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
         scaled.warnings.iter().for_each(|warning| out.warning(format_args!("workload/{name}: {warning}")));
     }
-    if args.wait && !args.dry_run {
+    if args.wait.is_enabled() && !args.dry_run {
         until_ready(client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)

@@ -65,7 +65,7 @@ enum Command {
     )]
     List {
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// Print one value, exactly as it is stored
@@ -94,7 +94,7 @@ struct PutArgs {
     #[arg(long)]
     dry_run: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 

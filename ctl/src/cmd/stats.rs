@@ -1,9 +1,9 @@
 //! `stats`: shows what containers use. Nodes only tell counters; the rates come from two answers.
 
-use super::container::{Listing, containers};
 use crate::client::Client;
 use crate::output::text::bytes;
 use crate::output::{Out, table};
+use crate::stream::container::{Listing, containers};
 use dray_proto::v1::{ContainerStats, StatsRequest};
 use serde::Serialize;
 use std::collections::BTreeMap;

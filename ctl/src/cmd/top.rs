@@ -2,11 +2,11 @@
 
 pub(super) mod usage;
 
-use super::container::{Listing, Named, containers};
 use crate::client::Client;
 use crate::error::Usage;
 use crate::output::text::{bytes, span};
 use crate::output::{Out, table};
+use crate::stream::container::{Listing, Named, containers};
 use dray_proto::v1::ContainerProcess;
 use serde_json::json;
 use std::process::ExitCode;

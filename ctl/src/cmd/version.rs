@@ -17,7 +17,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
@@ -41,8 +41,7 @@ impl VersionView {
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     let versions = VersionView::of(server(connection).await.ok());
     match args.output {
-        Format::Json => out.json(&versions)?,
-        Format::Yaml => out.yaml(&versions)?,
+        Format::Data(encoding) => out.data(encoding, &versions)?,
         Format::Table | Format::Wide | Format::Name => {
             out.line(format_args!("client {}", versions.client))?;
             let server = versions.server.as_deref().unwrap_or("not reachable");

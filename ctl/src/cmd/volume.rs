@@ -4,10 +4,11 @@ mod backup;
 mod file;
 mod snapshots;
 
-use super::{dry_suffix, request_id, within};
+use super::{dry_suffix, request_id};
 use crate::client::Client;
 use crate::object::{self, Kind, Object};
 use crate::output::Out;
+use crate::wait::within;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use dray_proto::v1::volumes_client::VolumesClient;

@@ -1,11 +1,11 @@
 //! `wait`: waits until tasks have ended, are ready, or are gone.
 
-use super::container::Listing;
-use super::within;
 use crate::client::Client;
 use crate::object::{self, Kind, Object, bare};
 use crate::output::Out;
 use crate::output::progress::Waiting;
+use crate::stream::container::Listing;
+use crate::wait::within;
 use crate::watch::{Change, Watch};
 use anyhow::{Result, bail};
 use dray_proto::v1::{Task, TaskPhase};

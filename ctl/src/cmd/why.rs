@@ -1,10 +1,10 @@
 //! `why`: asks the balancer why a task is where it is, or what it makes of a node.
 
-use super::container::Listing;
 use crate::client::Client;
 use crate::error::Usage;
 use crate::object::{self, Kind, Target};
 use crate::output::{Out, describe};
+use crate::stream::container::Listing;
 use dray_proto::v1::ExplainRequest;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::explain_request::Subject;

@@ -3,11 +3,35 @@
 use super::Kind;
 use crate::error::Usage;
 
+/// Kubernetes' names for the same kinds.
+const KUBERNETES_ALIASES: [(&str, Kind); 4] = [
+    ("pod pods po", Kind::Task),
+    ("deployment deployments deploy statefulset statefulsets sts", Kind::Workload),
+    ("persistentvolumeclaim persistentvolumeclaims pvc pv", Kind::Volume),
+    ("configmap configmaps cm", Kind::Config),
+];
+
+/// Kubernetes' kinds that are no aliases, because `delete service web` must not delete a workload.
+const KUBERNETES_HINTS: [(&str, &str); 3] = [
+    ("service services svc endpoints ep", "every workload has a service IP; see `get workloads -o wide`"),
+    (
+        "job jobs cronjob cronjobs cj daemonset daemonsets ds replicaset replicasets rs",
+        "these are types of workloads; see `get workloads`",
+    ),
+    ("namespace namespaces ns", "group workloads by labels, and select them with `-l`"),
+];
+
 impl std::str::FromStr for Kind {
     type Err = Usage;
     fn from_str(text: &str) -> Result<Kind, Usage> {
         let lower = text.to_ascii_lowercase();
-        let found = Kind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str()));
+        let is_in = |names: &str| names.split(' ').any(|name| name == lower);
+        if let Some((_, advice)) = KUBERNETES_HINTS.iter().find(|(names, _)| is_in(names)) {
+            return Err(Usage(format!("Dray has no {text:?}: {advice}")));
+        }
+        let alias = KUBERNETES_ALIASES.iter().find(|(names, _)| is_in(names)).map(|(_, kind)| *kind);
+        let found =
+            alias.or(Kind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str())));
         found.ok_or_else(|| {
             let known = known_kinds();
             Usage(format!("{text:?} is no kind of object; these are: {known}"))
@@ -93,6 +117,7 @@ mod tests {
     fn targets() {
         for (line, kind, names) in [
             ("tasks", Kind::Task, ""),
+            ("pod/redis-0", Kind::Task, "redis-0"),
             ("T", Kind::Task, ""),
             ("task redis-0 redis-1", Kind::Task, "redis-0,redis-1"),
             ("task/redis-0 t/redis-1", Kind::Task, "redis-0,redis-1"),
@@ -104,7 +129,8 @@ mod tests {
         }
         for (line, problem) in [
             ("", "name a kind of object"),
-            ("pods", "\"pods\" is no kind of object; these are: workloads (wl), tasks (t)"),
+            ("svc", "every workload has a service IP"),
+            ("pots", "\"pots\" is no kind of object; these are: workloads (wl), tasks (t)"),
             ("task/redis-0 node/x", "expected task/NAME"),
             ("task/ x", "expected task/NAME"),
         ] {

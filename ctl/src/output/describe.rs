@@ -1,20 +1,10 @@
 //! Everything about one object, for people.
 
-use super::table::{plain, render};
+use super::table::plain;
 use super::text::{age, rfc3339};
 use super::word::title;
 use super::{Format, Style};
-use crate::object::{Kind, Object};
-
-/// Describes an object, and below it the objects that are part of it, by kind.
-pub(crate) fn object(object: &Object, parts: &[(Kind, Vec<Object>)], now_ms: u64) -> anyhow::Result<String> {
-    let mut text = object.describe(now_ms)?;
-    for (kind, objects) in parts.iter().filter(|(_, objects)| !objects.is_empty()) {
-        let style = Style { format: Format::Table, headers: true, now_ms };
-        text.push_str(&section(&title(kind.plural()), &render(objects, style)));
-    }
-    Ok(text)
-}
+use crate::render::table;
 
 /// Makes aligned lines `Name:  value`. Lines without a value are left out.
 pub(crate) fn fields(fields: &[(&str, String)]) -> String {

@@ -2,7 +2,6 @@
 
 use super::escape::printable;
 use super::{Format, Style};
-use crate::object::{Kind, Object};
 use comfy_table::{ContentArrangement, Table, presets};
 use dray_proto::v1 as wire;
 
@@ -57,37 +56,6 @@ pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     let cells =
         cells.iter().map(flat).enumerate().map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
     cells.collect::<String>().trim_end().to_owned()
-}
-
-/// Makes a table of objects of one kind. Without objects it has no heading, either.
-pub(crate) fn render(objects: &[Object], style: Style) -> String {
-    let Some(first) = objects.first() else { return String::new() };
-    let wide = style.format == Format::Wide;
-    let mut heading = heading(first.kind(), wide);
-    let mut rows: Vec<_> = objects.iter().map(|object| row(object, wide, style.now_ms)).collect();
-    let remarks: Vec<_> = objects.iter().map(|object| object.remark(style.now_ms)).collect();
-    if !wide && remarks.iter().any(|remark| !remark.is_empty()) {
-        heading.push("MESSAGE");
-        rows.iter_mut().zip(remarks).for_each(|(row, remark)| row.push(remark));
-    }
-    plain(if style.headers { &heading } else { &[] }, rows)
-}
-
-/// The titles of the columns for a kind of object.
-pub(crate) fn heading(kind: Kind, wide: bool) -> Vec<&'static str> {
-    let facts = kind.facts();
-    let more = if wide { facts.wide_columns } else { &[] };
-    [facts.columns, more].concat()
-}
-
-/// The cells of one object.
-pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
-    let (mut cells, more) = object.cells(now_ms);
-    if wide {
-        cells.extend(more);
-    }
-    cells.iter_mut().filter(|cell| cell.is_empty()).for_each(|cell| cell.push('-'));
-    cells
 }
 
 /// Labels as `key=value` pairs.

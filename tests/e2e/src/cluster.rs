@@ -410,7 +410,7 @@ impl Cluster {
     /// # Errors
     /// When it is refused.
     pub fn apply(&self, manifest: &str) -> Result<()> {
-        self.ctl_with(&["apply", "-f", "-"], manifest.as_bytes()).map(drop)
+        self.ctl_with(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes()).map(drop)
     }
 
     /// Imports an example image.
@@ -450,7 +450,7 @@ impl Cluster {
     /// When it is refused.
     pub fn migrate_with(&self, task: &str, target: &str, flags: &[&str]) -> Result<String> {
         let known: Vec<String> = self.migrations()?.into_iter().map(|migration| migration.name).collect();
-        self.ctl(&[&["migrate", task, "--to", target], flags].concat())?;
+        self.ctl(&[&["migrate", "--no-wait", task, "--to", target], flags].concat())?;
         let new = self.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
         Ok(new.with_context(|| format!("no new migration of {task}"))?.name)
     }

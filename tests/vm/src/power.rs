@@ -46,7 +46,7 @@ pub(crate) fn target_loses_it(lab: &mut Lab) -> Result<String> {
     let counter = Counter::start(lab.cluster.guest(1)?, service(task.ip))?;
     let known = lab.cluster.migrations()?.len();
     let hold = Hold::set(&lab.cluster, VICTIM, "target-received")?;
-    lab.cluster.ctl(&format!("migrate {TASK} --to {VICTIM}"))?;
+    lab.cluster.ctl(&format!("migrate --no-wait {TASK} --to {VICTIM}"))?;
     hold.await_reached()?;
     cut_power(lab)?;
     let over = await_phase(&lab.cluster, known, Migration::is_over)?;
@@ -73,11 +73,11 @@ pub(crate) fn source_loses_it(lab: &mut Lab) -> Result<String> {
     let known = cluster.migrations()?.len();
 
     let copying = Hold::set(cluster, "machine-1", "target-receiving-pages")?;
-    cluster.ctl(&format!("migrate {SECOND} --to machine-1 --copy-timeout 10m"))?;
+    cluster.ctl(&format!("migrate --no-wait {SECOND} --to machine-1 --copy-timeout 10m"))?;
     copying.await_reached()?;
     let releasing = Hold::set(cluster, "machine-2", "target-committed")?;
     let _forgetting = Hold::set(cluster, VICTIM, "source-committed")?;
-    cluster.ctl(&format!("migrate {TASK} --to machine-2"))?;
+    cluster.ctl(&format!("migrate --no-wait {TASK} --to machine-2"))?;
     releasing.await_reached()?;
     cut_power(lab)?;
     releasing.let_go()?;

@@ -2,11 +2,13 @@
 
 use super::show;
 use crate::client::Client;
-use crate::cmd::{INTERRUPTED, request_id, unless_interrupted, within};
+use crate::cmd::{INTERRUPTED, request_id};
 use crate::object::{Kind, Object, bare, figures};
 use crate::output::migration::reason;
 use crate::output::progress::Waiting;
 use crate::output::{Format, Out};
+use crate::wait::WaitFlags;
+use crate::wait::{unless_interrupted, within};
 use crate::watch::{Change, Watch};
 use anyhow::Context;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
@@ -41,21 +43,20 @@ pub(crate) struct Args {
     /// Save only what differs from this earlier checkpoint of the task
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     base: String,
-    /// Begin, and return at once
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Check everything, change nothing
     #[arg(long)]
     dry_run: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
 /// Runs `checkpoint create`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let begun = begin(args, client).await?;
-    if args.dry_run || args.no_wait {
+    if args.dry_run || !args.wait.is_enabled() {
         let how = if args.dry_run { "can be taken" } else { "begun" };
         if args.output.is_for_people() {
             let (name, task, node) = (&begun.name, task(&begun), &begun.node);

@@ -2,11 +2,11 @@
 
 use super::show;
 use crate::client::{Client, Patience};
-use crate::cmd::pieces::{Sent, pieces};
 use crate::error::{CallError, Usage};
 use crate::output::progress::{Receiving, Sending};
 use crate::output::text::bytes;
 use crate::output::{Format, Out};
+use crate::stream::upload::{Sent, pieces};
 use anyhow::Context;
 use dray_model::ids::is_label;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;

@@ -16,10 +16,11 @@ use crate::connection::Connection;
 use crate::error::CallError;
 use crate::object::{self, Kind, Object};
 use crate::output::progress::Waiting;
-use crate::output::status::StatusView;
 use crate::output::text::now_ms;
-use crate::output::view::ListView;
 use crate::output::{Out, describe};
+use crate::render;
+use crate::render::status::StatusView;
+use crate::render::view::ListView;
 use anyhow::{Context, Result};
 use dray_local::Cluster;
 use dray_proto::v1::StatusResponse;
@@ -187,7 +188,7 @@ impl<'a> Collector<'a> {
             too_many += left_out;
             for object in chosen {
                 let name = format!("describe/{}-{}.txt", kind.word(), file_name(&object.name()));
-                texts.push((name, describe::object(object, &self.parts_of(object), now_ms())?));
+                texts.push((name, render::describe(object, &self.parts_of(object), now_ms())?));
             }
         }
         self.parts.described = texts.len();

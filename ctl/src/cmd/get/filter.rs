@@ -7,7 +7,7 @@ use dray_proto::v1::Event;
 use std::time::Duration;
 
 /// Which tasks or events are shown.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
 pub(super) struct Filter {
     /// List only the tasks on this node
     #[arg(long, value_name = "NODE")]

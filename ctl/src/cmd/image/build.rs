@@ -43,7 +43,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
     /// Further options for `buildah build`, such as --no-cache
     #[arg(last = true, value_name = "OPTION")]

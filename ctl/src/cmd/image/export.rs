@@ -1,11 +1,12 @@
 //! `image export`: writes an image as an archive that other tools read.
 
 use crate::client::Client;
-use crate::cmd::{INTERRUPTED, unless_interrupted};
+use crate::cmd::INTERRUPTED;
 use crate::error::{CallError, Usage};
 use crate::output::Out;
 use crate::output::progress::Receiving;
 use crate::output::text::bytes;
+use crate::wait::unless_interrupted;
 use anyhow::Context;
 use dray_proto::v1::GetRequest;
 use dray_proto::v1::images_client::ImagesClient;

@@ -18,7 +18,7 @@ pub(super) struct Args {
     /// The image
     reference: String,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
@@ -53,8 +53,7 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyh
         "configuration": configuration,
     });
     match args.output {
-        Format::Json => out.json(&all),
-        Format::Yaml => out.yaml(&all),
+        Format::Data(encoding) => out.data(encoding, &all),
         Format::Name => Ok(out.line(format_args!("image/{}", image.reference))?),
         Format::Table | Format::Wide => Ok(out.bytes(documents.describe().as_bytes())?),
     }
@@ -76,8 +75,7 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyh
         ]
     };
     match args.output {
-        Format::Json => out.json(&json!({ "items": steps })),
-        Format::Yaml => out.yaml(&json!({ "items": steps })),
+        Format::Data(encoding) => out.data(encoding, &json!({ "items": steps })),
         Format::Name => Ok(steps
             .iter()
             .filter(|step| !step.layer.is_empty())

@@ -57,7 +57,7 @@ pub(super) struct PullArgs {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct PushArgs {
     /// The name that the image gets; its own if this is left out
     target: Option<String>,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
@@ -85,7 +85,7 @@ pub(super) struct SearchArgs {
     #[arg(long)]
     tags: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
@@ -143,7 +143,7 @@ pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Out) -> any
             client.call(async |channel| RegistriesClient::new(channel).push(request.clone()).await).await?;
         follow(news, &what, out).await
     };
-    let image = crate::cmd::within(client, "the push", out, pushing).await.context(what)?;
+    let image = crate::wait::within(client, "the push", out, pushing).await.context(what)?;
     report(out, vec![image], "pushed from the cluster", args.output)
 }
 
@@ -155,8 +155,7 @@ pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Out) ->
     let items: Vec<_> =
         found.iter().map(|one| json!({ "name": one.name, "description": one.description })).collect();
     match args.output {
-        Format::Json => out.json(&json!({ "items": items }))?,
-        Format::Yaml => out.yaml(&json!({ "items": items }))?,
+        Format::Data(encoding) => out.data(encoding, &json!({ "items": items }))?,
         Format::Name => found.iter().try_for_each(|one| out.line(one.name.escape_debug()))?,
         Format::Table | Format::Wide if found.is_empty() => out.note("Nothing was found."),
         Format::Table | Format::Wide => {
@@ -171,7 +170,7 @@ async fn pull_one(client: &Client, request: &PullRequest, out: &mut Out) -> anyh
     let what = format!("pull {}", request.reference);
     let news = client.call(async |channel| RegistriesClient::new(channel).pull(request.clone()).await).await;
     let pulling = async |out: &mut Out| follow(news?, &what, out).await;
-    crate::cmd::within(client, "the pull", out, pulling).await.context(what)
+    crate::wait::within(client, "the pull", out, pulling).await.context(what)
 }
 
 /// Shows how a pull or a push goes, until it is done.

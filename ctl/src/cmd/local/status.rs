@@ -27,8 +27,7 @@ pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Out) -> Res
     let lines: Vec<Line> =
         states.iter().map(|(&member, state)| line(cluster.layout(), member, state)).collect();
     match format {
-        Format::Json => out.json(&lines)?,
-        Format::Yaml => out.yaml(&lines)?,
+        Format::Data(encoding) => out.data(encoding, &lines)?,
         Format::Name => lines.iter().try_for_each(|line| out.line(&line.name))?,
         Format::Table | Format::Wide => table(&lines, out)?,
     }

@@ -2,13 +2,13 @@
 
 use super::{aborted, path};
 use crate::client::Client;
-use crate::cmd::{unless_interrupted, within};
 use crate::error::{CallError, Refusal};
 use crate::object::{Kind, Object};
 use crate::output::migration::{figures, phases, reason, rounds, steps};
 use crate::output::progress::Phases;
 use crate::output::text::micros;
 use crate::output::{Format, Out};
+use crate::wait::{unless_interrupted, within};
 use crate::watch::{Change, Watch};
 use anyhow::Context;
 use dray_proto::v1::{Migration, MigrationPhase};

@@ -6,8 +6,8 @@ use crate::client::Client;
 use crate::cmd::request_id;
 use crate::output::migration::terms;
 use crate::output::text::{bytes, count, micros, setting};
-use crate::output::view::PreflightView;
 use crate::output::{Format, Out, table, word};
+use crate::render::view::PreflightView;
 use dray_proto::v1::finding::Severity;
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{CreateMigrationRequest, Engine, Estimate, MigrationTerms, PreflightMigrationResponse};
@@ -40,10 +40,8 @@ pub(super) async fn run(
     }
     let views: Vec<_> = answers.iter().map(|(task, answer)| PreflightView::of(task, answer)).collect();
     match (args.output, views.as_slice()) {
-        (Format::Json, [view]) => out.json(view)?,
-        (Format::Json, views) => out.json(&views)?,
-        (Format::Yaml, [view]) => out.yaml(view)?,
-        (Format::Yaml, views) => out.yaml(&views)?,
+        (Format::Data(encoding), [view]) => out.data(encoding, view)?,
+        (Format::Data(encoding), views) => out.data(encoding, &views)?,
         (Format::Table | Format::Wide | Format::Name, _) => {
             answers.iter().try_for_each(|(task, answer)| show(out, task, answer))?;
         }

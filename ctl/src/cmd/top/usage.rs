@@ -1,10 +1,10 @@
 //! `top nodes` and `top tasks`: what is used beside what is reserved, as the balancer sees it.
 
 use crate::client::{ANSWER_BYTES, Client};
-use crate::cmd::container::Listing;
 use crate::object::{self, Kind, Object};
 use crate::output::text::{bytes, processors, share};
 use crate::output::{Out, table};
+use crate::stream::container::Listing;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::{ListTaskUsageRequest, MeasuredTask, Node, Quantities};
 use serde_json::{Value, json};

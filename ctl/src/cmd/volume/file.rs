@@ -1,11 +1,11 @@
 //! `volume export` and `import`: a volume as a stream of bytes.
 
 use crate::client::{Client, Patience};
-use crate::cmd::unless_interrupted;
 use crate::error::CallError;
 use crate::output::Out;
 use crate::output::progress::Receiving;
 use crate::output::text::bytes;
+use crate::wait::unless_interrupted;
 use anyhow::{Context, bail, ensure};
 use dray_proto::v1::import_volume_request::Message;
 use dray_proto::v1::volumes_client::VolumesClient;

@@ -158,12 +158,12 @@ impl<'a> Strike<'a> {
     fn second_move(&self) -> Result<bool> {
         let task = self.step.task.as_str();
         let busy = !self.cluster.task(task)?.migration.is_empty();
-        let again = self.cluster.ctl_output(&["migrate", task, "--to", self.target], b"")?;
+        let again = self.cluster.ctl_output(&["migrate", "--no-wait", task, "--to", self.target], b"")?;
         ensure!(!busy || !again.status.success(), "{task} is moved twice at a time");
         let all = self.cluster.tasks()?;
         for other in all.iter().filter(|other| other.name != task && other.node != self.target) {
             // Its own move may be refused, as any.
-            self.cluster.ctl_output(&["migrate", &other.name, "--to", self.target], b"")?;
+            self.cluster.ctl_output(&["migrate", "--no-wait", &other.name, "--to", self.target], b"")?;
         }
         Ok(true)
     }

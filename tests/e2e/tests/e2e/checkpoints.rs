@@ -189,7 +189,7 @@ fn increments_build_on_each_other_and_travel_as_one_file() -> Result<()> {
         cluster.running("load-0")?;
         cluster.load("load-0", &watcher)?.check().context("after going back")?;
         cluster.ctl(&["checkpoint", "import", &file.to_string_lossy(), "--name", "third"])?;
-        cluster.ctl(&["checkpoint", "restore", "third", "--as", "twin"])?;
+        cluster.ctl(&["checkpoint", "restore", "--no-wait", "third", "--as", "twin"])?;
         let (one, twin) = (cluster.running("load-0")?, cluster.running("twin-0")?);
         ensure!(one.ip != twin.ip, "they have one address");
         cluster.load("twin-0", &watcher)?.check().context("the twin")?;
@@ -288,7 +288,7 @@ fn a_checkpoint_that_fails_leaves_the_task_as_it_was() -> Result<()> {
             Ok(())
         })?;
         if !cluster.task("counter-0")?.suspended.is_empty() {
-            cluster.ctl(&["checkpoint", "restore", "killed"])?;
+            cluster.ctl(&["checkpoint", "restore", "--no-wait", "killed"])?;
         }
         let now = cluster.running("counter-0")?;
         ensure!(now.restarts == 0, "{now:?}");
@@ -318,13 +318,13 @@ fn a_restore_that_fails_is_tried_again_and_never_begins_anew() -> Result<()> {
             Ok(())
         };
         let failpoint = cluster.failpoint(&before.node, Point::CheckpointRestored, Action::Fail)?;
-        cluster.ctl(&["checkpoint", "restore", "good"])?;
+        cluster.ctl(&["checkpoint", "restore", "--no-wait", "good"])?;
         failpoint.reached()?;
         goes_on()?;
         // The agent is killed before anything is unpacked, and when it is held.
         for point in [Point::TargetPrepared, Point::CheckpointRestored] {
             let pause = cluster.failpoint(&before.node, point, Action::Pause)?;
-            cluster.ctl(&["checkpoint", "restore", "good"])?;
+            cluster.ctl(&["checkpoint", "restore", "--no-wait", "good"])?;
             pause.reached()?;
             cluster.kill(&before.node)?;
             drop(pause);

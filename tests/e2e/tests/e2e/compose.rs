@@ -69,7 +69,7 @@ fn twenty_projects_come_up_and_talk() -> Result<()> {
 /// A project is applied again, built again, given another profile, moved and deleted.
 fn changes(user: &User<'_>) -> Result<()> {
     for name in ["django", "flask", "authelia"] {
-        let said = user.run(&format!("apply -f {name}"))?;
+        let said = user.run(&format!("apply --no-wait -f {name}"))?;
         ensure!(said.lines().all(|line| line.ends_with("unchanged")), "{said}");
     }
     std::fs::write(user.scratch.join("release"), "RELEASE=2")?;

@@ -92,7 +92,7 @@ fn names(cluster: &Cluster) -> Result<()> {
         &["exec", "none-0", "--", "true"],
         &["describe", "task", "none-0"],
         &["delete", "workload", "none"],
-        &["scale", "workload", "none", "--replicas", "2"],
+        &["scale", "--no-wait", "workload", "none", "--replicas", "2"],
         &["cordon", "none"],
         &["drain", "none"],
     ] {

@@ -114,7 +114,7 @@ fn a_restored_checkpoint_is_verified() -> Result<()> {
         cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
         // The first attempt doesn't give the slack back. The second does.
         let _loss = cluster.failpoint(&node, Point::TargetCarrying, Action::Fail)?;
-        cluster.ctl(&["checkpoint", "restore", "saved"])?;
+        cluster.ctl(&["checkpoint", "restore", "--no-wait", "saved"])?;
         wait::until("the restore", SOON, || {
             Ok(cluster.events()?.into_iter().find(|event| event.reason == "Restored"))
         })?;

@@ -17,7 +17,7 @@ fn a_workload_from_apply_to_delete() -> Result<()> {
         let manifest = shell("counter", 1, COUNT);
         cluster.apply(&manifest)?;
         cluster.running("counter-0")?;
-        let again = cluster.ctl_with(&["apply", "-f", "-"], manifest.as_bytes())?;
+        let again = cluster.ctl_with(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes())?;
         ensure!(again.contains("unchanged"), "a second apply: {again:?}");
         exec(cluster)?;
         scale(cluster)?;

@@ -28,7 +28,7 @@ fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
         log_in(cluster, &host, dir.path(), &shop)?;
         refuses(
             cluster,
-            "apply -f -",
+            "apply --no-wait -f -",
             &shop.replace(":1.0", ":1.1"),
             &["manifest unknown", "closest tags are: 1.0"],
         )?;
@@ -38,7 +38,12 @@ fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
 
         // The node that pulls sends slowly, so the others are seen to wait. None of them asks the registry.
         let slow = Shaped::all(cluster, "1mbit")?;
-        says(cluster, "apply -f -", &with_policy(&shop, "always"), &["pull ", "Mi of ", "created"])?;
+        says(
+            cluster,
+            "apply --no-wait -f -",
+            &with_policy(&shop, "always"),
+            &["pull ", "Mi of ", "created"],
+        )?;
         wait::settled("a task to wait for its image", SOON, || {
             says(cluster, "get tasks", "", &["pulling(", "% of "])
         })?;

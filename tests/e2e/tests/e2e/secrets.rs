@@ -102,7 +102,9 @@ fn begin(cluster: &Cluster) -> Result<()> {
     store(cluster, "create", "password", "first")?;
     store(cluster, "set", "key", "short")?;
     for is_first in [true, false] {
-        let said = String::from_utf8(cluster.ctl_output(&["apply", "-f", "-"], SHOP.as_bytes())?.stderr)?;
+        let said = String::from_utf8(
+            cluster.ctl_output(&["apply", "--no-wait", "-f", "-"], SHOP.as_bytes())?.stderr,
+        )?;
         ensure!(said.contains("API_TOKEN looks like a password") == is_first, "{said}");
     }
     Ok(())
@@ -168,7 +170,7 @@ fn a_new_value_is_a_new_revision_and_a_bad_one_is_taken_back() -> Result<()> {
         sees(cluster, own, "PASSWORD=second")?;
         cluster.ctl(&["secret", "create", "p-s-env", "--from-literal", "a=b"])?;
         let project = b"{name: p, services: {s: {image: 'busybox:1', environment: {PASSWORD: x}}}}";
-        for verb in ["apply", "delete"] {
+        for verb in ["apply", "--no-wait", "delete"] {
             let refused = cluster.ctl_refused(&[verb, "-f", "-"], project)?;
             ensure!(refused.contains("secret/p-s-env exists and doesn't belong"), "{refused}");
         }

@@ -90,7 +90,7 @@ fn a_port_conflict_is_judged_by_what_listens_now() -> Result<()> {
         drop(listener);
         cluster.apply(&publishing(8099))?;
         let _later_listener = listen()?;
-        cluster.ctl(&["scale", "dns", "--replicas", "2"])?;
+        cluster.ctl(&["scale", "--no-wait", "dns", "--replicas", "2"])?;
 
         // The resolver listens on port 53 by now, and a new session must not make that a conflict.
         cluster.restart("scheduler-1")?;

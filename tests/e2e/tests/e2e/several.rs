@@ -159,7 +159,7 @@ fn containers_that_share_processes_and_a_full_connection_move() -> Result<()> {
         let processes = exec(cluster, "pair-0", "sender", "pidof nc")?;
         ensure!(processes.split(' ').count() == 2, "{processes}");
         for (number, mode) in (1..).zip(["auto", "postcopy", "stopcopy"]) {
-            cluster.ctl(&["migrate", "pair-0", "--mode", mode])?;
+            cluster.ctl(&["migrate", "--no-wait", "pair-0", "--mode", mode])?;
             let moved = cluster.migration_over(&format!("m-{number}"))?;
             ensure!(moved.phase == "cleaned", "{mode}: {}", moved.failure);
             counts_on(cluster, "pair-0", "reader")?;

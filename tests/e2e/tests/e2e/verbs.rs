@@ -1,4 +1,4 @@
-//! The everyday commands for one task: attach, cp, diff, commit, top, stats, pause, wait, edit and rename.
+//! The everyday commands for one task: attach, cp, diff, commit, top, stats, pause, wait and edit.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
@@ -221,7 +221,7 @@ fn a_paused_task_stays_frozen_until_it_is_unpaused_or_stopped() -> Result<()> {
         ensure!(is_counted && used["memoryLimitBytes"] == 64 << 20, "{used}");
 
         ctl(cluster, "pause web-0")?;
-        for line in ["migrate web-0", "checkpoint create web-0", "exec web-0 true"] {
+        for line in ["migrate --no-wait web-0", "checkpoint create web-0", "exec web-0 true"] {
             refused(cluster, line, "is paused")?;
         }
         let log = ctl(cluster, "logs web-0 -c side")?;
@@ -242,12 +242,11 @@ fn a_paused_task_stays_frozen_until_it_is_unpaused_or_stopped() -> Result<()> {
         ensure!(cluster.task("web-0")?.restarts == 0, "it was started anew");
         edit(cluster)?;
         ctl(cluster, "pause web-0")?;
-        refused(cluster, "rename web shop", "--restart")?;
-        ctl(cluster, "rename web shop --restart")?;
-        cluster.running("shop-0")?;
-        // The paused task was thawed for its last words, and its volume has the new name.
-        has(&sh(cluster, "shop-0", "cat /data/last")?, "bye")?;
-        ctl(cluster, "delete workload shop --volumes --wait").map(drop)
+        ctl(cluster, "scale web --replicas 0")?;
+        ctl(cluster, "scale web --replicas 1")?;
+        // The paused task was thawed, so that it could shut down gracefully.
+        has(&sh(cluster, "web-0", "cat /data/last")?, "bye")?;
+        ctl(cluster, "delete workload web --volumes --wait").map(drop)
     })
 }
 
@@ -256,8 +255,11 @@ fn edit(cluster: &Cluster) -> Result<()> {
     for (editor, succeeds, kept) in
         [("sed -i s/64Mi/96Mi/", true, 0), ("true", true, 0), ("sed -i s/96Mi/much/", false, 1)]
     {
-        let done =
-            cluster.command(&["edit", "web"])?.env("VISUAL", editor).env("TMPDIR", drafts.path()).output()?;
+        let done = cluster
+            .command(&["edit", "--no-wait", "web"])?
+            .env("VISUAL", editor)
+            .env("TMPDIR", drafts.path())
+            .output()?;
         ensure!(
             (done.status.success(), fs::read_dir(&drafts)?.count()) == (succeeds, kept),
             "{editor}: {done:?}"

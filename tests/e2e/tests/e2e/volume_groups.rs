@@ -46,7 +46,7 @@ fn shows(cluster: &Cluster, command: &str, text: &str) -> Result<()> {
 }
 
 fn scale(cluster: &Cluster, replicas: &str) -> Result<()> {
-    cluster.ctl(&["scale", "db", "--replicas", replicas])?;
+    cluster.ctl(&["scale", "--no-wait", "db", "--replicas", replicas])?;
     wait::settled("the workload to be scaled", TIMEOUT, || {
         ensure!(cluster.tasks()?.len().to_string() == replicas, "not yet");
         Ok(())
@@ -125,7 +125,7 @@ fn a_compose_volume_follows_its_project() -> Result<()> {
                 &file,
                 format!("name: shop\nservices:\n{services}volumes: {{ up: {{}}, rows: {{}} }}\n"),
             )?;
-            let done = cluster.ctl_output(&["apply", "-f", &file.to_string_lossy()], b"")?;
+            let done = cluster.ctl_output(&["apply", "--no-wait", "-f", &file.to_string_lossy()], b"")?;
             let said = String::from_utf8_lossy(&done.stderr).into_owned();
             ensure!(done.status.success(), "{said}");
             Ok(said)

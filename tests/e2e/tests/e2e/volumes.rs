@@ -276,7 +276,7 @@ fn a_backup_brings_back_what_was_deleted() -> Result<()> {
         inside("rm /data/blob")?;
         let restored = restic("secret", &["restore", "db-0/data"])?;
         ensure!(restored.contains("volume/db-0/data.1 created"), "{restored}");
-        cluster.ctl(&["scale", "db", "--replicas", "0"])?;
+        cluster.ctl(&["scale", "--no-wait", "db", "--replicas", "0"])?;
         wait::settled("the volume to be free", PATIENT, || {
             cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"]).map(drop)
         })?;

@@ -87,8 +87,11 @@ impl Hollow {
 
     pub(crate) fn apply(&self, manifests: &[Value]) -> Result<()> {
         let text = manifests.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n---\n");
-        let mut child =
-            self.command(&["apply", "-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+        let mut child = self
+            .command(&["apply", "--no-wait", "-f", "-"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()?;
         child.stdin.take().context("apply takes no input")?.write_all(text.as_bytes())?;
         ensure!(child.wait()?.success(), "apply failed");
         Ok(())

@@ -35,7 +35,7 @@ fn start<'c>(cluster: &'c Cluster, say: &dyn Fn(&str)) -> Result<Stage<'c>> {
     cluster.import("postgres")?;
     say("clusterctl apply -f examples/postgres.yaml, and a container with its clients");
     let manifest = repository().join("examples/postgres.yaml");
-    cluster.ctl(&["apply", "-f", &manifest.to_string_lossy()])?;
+    cluster.ctl(&["apply", "--no-wait", "-f", &manifest.to_string_lossy()])?;
     let stage = Stage::beside(cluster, TASK, "postgres")?;
     let (task, client) = (cluster.running(TASK)?, cluster.running(CLIENT)?);
     ensure!(task.node != client.node, "{TASK} and {CLIENT} are both on {}", task.node);

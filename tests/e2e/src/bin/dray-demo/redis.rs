@@ -40,7 +40,7 @@ fn start(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<(Counting, String, Str
     cluster.import("redis")?;
     say("clusterctl apply -f examples/redis.yaml");
     let manifest = repository().join("examples/redis.yaml");
-    cluster.ctl(&["apply", "-f", &manifest.to_string_lossy()])?;
+    cluster.ctl(&["apply", "--no-wait", "-f", &manifest.to_string_lossy()])?;
     let task = cluster.running(TASK)?;
     let mut others = cluster.node_names().into_iter().filter(|node| *node != task.node);
     let (away, watcher) = (others.next().context("a second node")?, others.next().context("a third node")?);

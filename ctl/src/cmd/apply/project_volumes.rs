@@ -8,11 +8,12 @@
 //!
 //! Every step follows from the cluster's state, so an interrupted `apply` is finished by the next one.
 
-use super::{delete, volume, within};
 use crate::client::Client;
+use crate::cmd::{delete, volume};
 use crate::manifest::Document;
 use crate::object::{self, Kind, Target};
 use crate::output::Out;
+use crate::wait::within;
 use anyhow::{Context, bail};
 use dray_model::VolumeId;
 use dray_proto::v1::Volume;

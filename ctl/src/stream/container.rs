@@ -27,7 +27,7 @@ pub(crate) struct Named {
 }
 
 impl Named {
-    pub(super) fn reference(&self) -> Result<ContainerRef, Usage> {
+    pub(crate) fn reference(&self) -> Result<ContainerRef, Usage> {
         reference(&self.task, self.container.as_deref())
     }
 }
@@ -42,17 +42,17 @@ pub(crate) enum Listing {
     Json,
 }
 
-pub(super) fn reference(task: &str, container: Option<&str>) -> Result<ContainerRef, Usage> {
+pub(crate) fn reference(task: &str, container: Option<&str>) -> Result<ContainerRef, Usage> {
     Ok(ContainerRef { task: bare(Kind::Task, task)?, container: container.unwrap_or_default().to_owned() })
 }
 
-pub(super) fn containers(channel: Channel) -> ContainersClient<Channel> {
+pub(crate) fn containers(channel: Channel) -> ContainersClient<Channel> {
     ContainersClient::new(channel).max_decoding_message_size(ANSWER_BYTES)
 }
 
 /// Opens a call with a stream in each direction. The sender is returned only when a scheduler has taken the first message, so
 /// that no input is lost to a scheduler that doesn't answer.
-pub(super) async fn open_streams<Q: Clone, A>(
+pub(crate) async fn open_streams<Q: Clone, A>(
     client: &Client,
     first: Q,
     call: impl AsyncFn(Channel, ReceiverStream<Q>) -> Result<Response<Streaming<A>>, Status>,
@@ -69,6 +69,6 @@ pub(super) async fn open_streams<Q: Clone, A>(
 }
 
 /// The next message of a stream.
-pub(super) async fn next<A>(answers: &mut Streaming<A>) -> Result<Option<A>, CallError> {
+pub(crate) async fn next<A>(answers: &mut Streaming<A>) -> Result<Option<A>, CallError> {
     answers.message().await.map_err(|status| CallError::Refused(status.into()))
 }

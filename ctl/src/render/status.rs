@@ -1,8 +1,8 @@
 //! Shows the status of the cluster.
 
-use super::table::plain;
-use super::{Format, Out, Style};
 use crate::object::{Object, is_running};
+use crate::output::table::plain;
+use crate::output::{Format, Out, Style};
 use dray_proto::v1::{Liveness, SchedulerStatus, StatusResponse};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -137,8 +137,7 @@ pub(crate) fn print(
 ) -> anyhow::Result<()> {
     let view = StatusView::of(status, Some(nodes), Some(tasks));
     match style.format {
-        Format::Json => out.json(&view),
-        Format::Yaml => out.yaml(&view),
+        Format::Data(encoding) => out.data(encoding, &view),
         Format::Table | Format::Wide | Format::Name => Ok(out.bytes(text(&view, is_led(status)).as_bytes())?),
     }
 }

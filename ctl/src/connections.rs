@@ -6,14 +6,14 @@ use dray_proto::v1::nodes_client::NodesClient;
 use dray_proto::v1::{GetRequest, TaskConnections};
 
 /// Asks a node for them.
-pub(super) async fn through(client: &Client, node: &str) -> Result<Vec<TaskConnections>, CallError> {
+pub(crate) async fn through(client: &Client, node: &str) -> Result<Vec<TaskConnections>, CallError> {
     let request = GetRequest { name: node.to_owned() };
     let call = async |channel| NodesClient::new(channel).connections(request.clone()).await;
     Ok(client.call(call).await?.tasks)
 }
 
 /// How many there are, and of which tasks; `None`: none.
-pub(super) fn summary(connections: &[TaskConnections]) -> Option<String> {
+pub(crate) fn summary(connections: &[TaskConnections]) -> Option<String> {
     let all: u32 = connections.iter().map(|task| task.count).sum();
     let tasks: Vec<String> = connections.iter().map(|task| format!("{} {}", task.task, task.count)).collect();
     (all > 0).then(|| format!("{all} ({})", tasks.join(", ")))

@@ -1,13 +1,13 @@
 //! What `apply`, `diff` and `delete` do for a Compose project beyond its manifests: builds, `depends_on`, and the check that a
 //! workload belongs to the project.
 
-use super::image::build::{Build, build};
-use super::request_id;
-use super::waiting::{Wanted, until_ready, until_started};
 use crate::client::Client;
+use crate::cmd::image::build::{Build, build};
+use crate::cmd::request_id;
 use crate::manifest::{Manifests, Problem, Problems, SecretDocument};
 use crate::object::{self, Kind, Object};
 use crate::output::Out;
+use crate::wait::{Wanted, until_ready, until_started};
 use anyhow::Context;
 use dray_compose::{Condition, PROJECT_LABEL, Project};
 use dray_model::image::{PullPolicy, normalised, pinned};
@@ -18,7 +18,7 @@ use std::io::Write;
 
 /// Which of a project's own images are built.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Building {
+pub(crate) enum Building {
     /// None, because nothing may change.
     Nothing,
     /// Those that the cluster lacks.
@@ -27,7 +27,7 @@ pub(super) enum Building {
 }
 
 /// Prints a project's notes and builds its images. Without a Compose file among the manifests, nothing happens.
-pub(super) async fn prepare(
+pub(crate) async fn prepare(
     client: &Client,
     manifests: &mut Manifests,
     building: Building,
@@ -57,7 +57,7 @@ pub(super) async fn prepare(
 }
 
 /// Refuses a project whose names are taken by other objects. Warns of workloads that its files no longer have.
-pub(super) async fn check_owner(client: &Client, manifests: &Manifests, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) async fn check_owner(client: &Client, manifests: &Manifests, out: &mut Out) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
     check_secrets(client, project, &manifests.secrets).await?;
     let mut problems = Vec::new();
@@ -93,7 +93,7 @@ async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocu
 }
 
 /// Waits for what a workload depends on. `applied` has the workloads before it.
-pub(super) async fn wait_for_needs(
+pub(crate) async fn wait_for_needs(
     client: &Client,
     workload: &dray_compose::Workload,
     applied: &[ApplyWorkloadResponse],
@@ -125,7 +125,7 @@ pub(super) async fn wait_for_needs(
 }
 
 /// Runs a job again whose last run has failed. Otherwise the services that wait for it could never start.
-pub(super) async fn retry_failed(
+pub(crate) async fn retry_failed(
     client: &Client,
     response: &mut ApplyWorkloadResponse,
     out: &mut Out,
@@ -142,7 +142,7 @@ pub(super) async fn retry_failed(
 }
 
 /// Whether a warning is no news for a project: its services name those in `allowFrom` that start later.
-pub(super) fn is_expected(warning: &str, response: &ApplyWorkloadResponse) -> bool {
+pub(crate) fn is_expected(warning: &str, response: &ApplyWorkloadResponse) -> bool {
     response.workload.as_ref().is_some_and(|workload| workload.labels.contains_key(PROJECT_LABEL))
         && warning.starts_with("allowFrom: there is no workload")
 }

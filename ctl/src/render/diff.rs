@@ -1,7 +1,7 @@
 //! Shows what `apply` changes, as a unified diff of the specs.
 
-use super::{Out, Tint, yaml};
 use crate::manifest::Spec;
+use crate::output::{Out, Tint, yaml};
 use dray_proto::v1 as wire;
 use similar::TextDiff;
 

@@ -1,13 +1,23 @@
 //! The command line: all commands of `clusterctl` and their help.
 
+pub(crate) mod complete;
+mod help;
+#[cfg(test)]
+mod reference;
+
+use crate::client::Client;
+use crate::cmd::context;
 use crate::cmd::{
-    apply, attach, balancer, changes, checkpoint, cluster, commit, completion, convert, cordon, cp, debug,
-    delete, describe, drain, edit, exec, explain, get, image, label, local, logs, migrate, pause,
-    port_forward, proxy, rebalance, registry, rename, restart, rollout, run, scale, secret, stats, taint,
-    top, version, volume, wait, why,
+    apply, attach, balancer, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
+    describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate, pause, port_forward,
+    proxy, rebalance, registry, restart, rollout, run, scale, secret, stats, taint, top, version, volume,
+    wait, why,
 };
 use crate::connection::Connection;
-use clap::{Parser, Subcommand};
+use crate::output::Out;
+use clap::{FromArgMatches, Parser, Subcommand};
+use dray_model::secret::Kind::{Config, Secret};
+use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,13 +50,21 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
+impl Cli {
+    /// Parses the process's arguments. Exits after printing help or a usage error.
+    pub(crate) fn from_args() -> Cli {
+        let parsed = help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+        parsed.unwrap_or_else(|error| help::with_hint(error).exit())
+    }
+}
+
 /// All commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create or update workloads from manifests or Compose files
     Apply(apply::Args),
     /// Show what applying manifests would change, or which files a task has changed
-    Diff(changes::Args),
+    Diff(diff::Args),
     /// Print the manifests that Compose files become
     Convert(convert::Args),
     /// Print a manifest with every field, its default and its range
@@ -61,8 +79,6 @@ pub(crate) enum Command {
     Delete(delete::Args),
     /// Change a workload's manifest in an editor
     Edit(edit::Args),
-    /// Give a workload and its volumes another name; its tasks are replaced
-    Rename(rename::Args),
     /// Change a workload's number of replicas
     Scale(scale::Args),
     /// Replace the tasks of a workload by new ones, one after the other
@@ -129,6 +145,8 @@ pub(crate) enum Command {
     Config(secret::Args),
     /// Show the status of the cluster, or make certificates for a new one
     Cluster(cluster::Args),
+    /// Save connections to clusters under names, and switch between them
+    Context(context::Args),
     /// Collect information about the cluster for somebody who helps you
     Debug(debug::Args),
     /// Run a whole cluster on this machine
@@ -137,6 +155,65 @@ pub(crate) enum Command {
     Completion(completion::Args),
     /// Print the versions of clusterctl and of the cluster
     Version(version::Args),
+}
+
+/// Runs a command.
+pub(crate) async fn run(cli: Cli, out: &mut Out) -> anyhow::Result<ExitCode> {
+    let connection = &match cli.command {
+        // These work without a cluster, and must work with a broken configuration file.
+        Command::Context(_) | Command::Completion(_) | Command::Convert(_) | Command::Explain(_) => {
+            cli.connection
+        }
+        _ => crate::context::resolve(cli.connection)?,
+    };
+    match cli.command {
+        Command::Apply(args) => apply::run(&args, connection, out).await,
+        Command::Diff(args) => diff::run(&args, connection, out).await,
+        Command::Convert(args) => convert::run(&args, out),
+        Command::Explain(_) => explain::run(out),
+        Command::Get(args) => get::run(&args, &Client::new(connection)?, out).await,
+        Command::Describe(args) => describe::run(&args, &Client::new(connection)?, out).await,
+        Command::Delete(args) => delete::run(&args, connection, out).await,
+        Command::Scale(args) => scale::run(&args, &Client::new(connection)?, out).await,
+        Command::Restart(args) => restart::run(&args, &Client::new(connection)?, out).await,
+        Command::Rollout(args) => rollout::run(&args, &Client::new(connection)?, out).await,
+        Command::Run(args) => run::run(&args, &Client::new(connection)?, out).await,
+        Command::Logs(args) => logs::run(&args, &Client::new(connection)?, out).await,
+        Command::Exec(args) => exec::run(&args, &Client::new(connection)?, out).await,
+        Command::Attach(args) => attach::run(&args, &Client::new(connection)?, out).await,
+        Command::Cp(args) => cp::run(&args, &Client::new(connection)?, out).await,
+        Command::Top(args) => top::run(&args, &Client::new(connection)?, out).await,
+        Command::Stats(args) => stats::run(&args, &Client::new(connection)?, out).await,
+        Command::Wait(args) => wait::run(&args, &Client::new(connection)?, out).await,
+        Command::Commit(args) => commit::run(&args, &Client::new(connection)?, out).await,
+        Command::Pause(args) => pause::run(&args, true, &Client::new(connection)?, out).await,
+        Command::Unpause(args) => pause::run(&args, false, &Client::new(connection)?, out).await,
+        Command::Edit(args) => edit::run(&args, connection, out).await,
+        Command::PortForward(args) => port_forward::run(&args, Client::new(connection)?, out).await,
+        Command::Proxy(args) => proxy::run(&args, Client::new(connection)?, out).await,
+        Command::Migrate(args) => migrate::run(&args, &Client::new(connection)?, out).await,
+        Command::Cancel(args) => migrate::cancel(&args, &Client::new(connection)?, out).await,
+        Command::Checkpoint(args) => checkpoint::run(&args, &Client::new(connection)?, out).await,
+        Command::Label(args) => label::run(&args, &Client::new(connection)?, out).await,
+        Command::Cordon(args) => cordon::cordon(&args, &Client::new(connection)?, out).await,
+        Command::Uncordon(args) => cordon::uncordon(&args, &Client::new(connection)?, out).await,
+        Command::Drain(args) => drain::run(&args, &Client::new(connection)?, out).await,
+        Command::Rebalance(args) => rebalance::run(&args, &Client::new(connection)?, out).await,
+        Command::Balancer(args) => balancer::run(&args, &Client::new(connection)?, out).await,
+        Command::Why(args) => why::run(&args, &Client::new(connection)?, out).await,
+        Command::Taint(args) => taint::run(&args, &Client::new(connection)?, out).await,
+        Command::Image(args) => image::run(&args, &Client::new(connection)?, out).await,
+        Command::Registry(args) => registry::run(&args, &Client::new(connection)?, out).await,
+        Command::Volume(args) => volume::run(&args, &Client::new(connection)?, out).await,
+        Command::Secret(args) => secret::run(Secret, &args, &Client::new(connection)?, out).await,
+        Command::Config(args) => secret::run(Config, &args, &Client::new(connection)?, out).await,
+        Command::Cluster(args) => cluster::run(&args, connection, out).await,
+        Command::Context(args) => context::run(&args, connection, out),
+        Command::Debug(args) => debug::run(&args, connection, out).await,
+        Command::Local(args) => local::run(&args, out).await,
+        Command::Completion(args) => completion::run(&args, help::command(), out),
+        Command::Version(args) => version::run(&args, connection, out).await,
+    }
 }
 
 #[cfg(test)]
@@ -201,6 +278,9 @@ mod tests {
         "port-forward shop 8080:80 9090",
         "port-forward task/shop-0 80 --address 0.0.0.0",
         "proxy",
+        "rollout restart web --no-wait",
+        "get pods -o jsonpath={.items[*].metadata.name}",
+        "context create prod --server a:1 --cert-dir d",
         "proxy --port 9050",
         "exec redis-0 -- ls -l",
         "exec -it redis-0 sh -c ls",
@@ -247,7 +327,7 @@ mod tests {
         "local down",
         "completion bash",
         "version -o json",
-        "get tasks --server a:1 --server b:2,c:3 --context /c",
+        "get tasks --server a:1 --server b:2,c:3 --cert-dir /c",
     ];
 
     #[test]
@@ -280,6 +360,7 @@ mod tests {
             "apply",
             "get",
             "get tasks -o xml",
+            "get tasks -o jsonpath={.items[}",
             "scale workload redis",
             "scale workload redis --replicas -1",
             "exec redis-0",

@@ -17,14 +17,14 @@ const QUEUE: usize = 16;
 const PIECE: usize = 32 << 10;
 
 /// An open connection to a port of a task.
-pub(super) struct Line {
+pub(crate) struct Line {
     requests: mpsc::Sender<ForwardRequest>,
     answers: Streaming<ForwardResponse>,
 }
 
 impl Line {
     /// Connects to a port of a task, or of one of a workload's tasks.
-    pub(super) async fn open(client: &Client, to: &str, port: u16) -> Result<Line, CallError> {
+    pub(crate) async fn open(client: &Client, to: &str, port: u16) -> Result<Line, CallError> {
         let sender = RefCell::new(None);
         let call = async |channel| {
             let (requests, queue) = mpsc::channel(QUEUE);
@@ -43,7 +43,7 @@ impl Line {
     }
 
     /// Passes on what is sent either way, until both have ended.
-    pub(super) async fn join(mut self, stream: impl AsyncRead + AsyncWrite) {
+    pub(crate) async fn join(mut self, stream: impl AsyncRead + AsyncWrite) {
         let (mut from, mut to) = split(stream);
         let requests = self.requests;
         let there = async move {

@@ -1,11 +1,11 @@
 //! `diff`: with a task, lists the files that its container has changed. With manifests, `apply` does the work.
 
 use super::apply;
-use super::container::{Listing, containers, next, reference};
 use crate::client::{Client, Patience};
 use crate::connection::Connection;
 use crate::output::Out;
 use crate::output::escape::printable;
+use crate::stream::container::{Listing, containers, next, reference};
 use dray_proto::v1::ContainerRef;
 use dray_proto::v1::file_change::Kind;
 use serde_json::json;

@@ -2,18 +2,37 @@
 
 mod steady;
 
-use super::within;
 use crate::client::Client;
 use crate::object::{Kind, Object, is_job, is_ready, task_status};
 use crate::output::Out;
 use crate::output::progress::Waiting;
 use crate::output::text::{now_ms, rfc3339};
 use crate::watch::{Change, Watch};
+use anyhow::Context;
 use dray_model::update::UpdatePolicy;
 use dray_proto::v1::{Revision, RevisionOrigin, Run, Task, TaskPhase, Workload, WorkloadKind};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use steady::Steady;
+
+/// The flags of every command that waits for its result.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct WaitFlags {
+    /// Return as soon as the cluster has accepted the request, instead of waiting for the result
+    #[arg(long)]
+    no_wait: bool,
+    /// Wait for the result. This is the default
+    #[arg(short, long, hide = true, conflicts_with = "no_wait")]
+    wait: bool,
+}
+
+impl WaitFlags {
+    pub(crate) const NO_WAIT: WaitFlags = WaitFlags { no_wait: true, wait: false };
+
+    pub(crate) fn is_enabled(self) -> bool {
+        !self.no_wait
+    }
+}
 
 /// How often a new task may be started again before it counts as broken: it may need another one that begins with it.
 const RESTARTS_MAX: u32 = 4;
@@ -27,7 +46,7 @@ const BATCH_PER_TASK: Duration = Duration::from_micros(50);
 
 /// What a workload must have before the waiting ends.
 #[derive(Debug, Clone)]
-pub(super) struct Wanted {
+pub(crate) struct Wanted {
     workload: String,
     /// Zero: whichever its tasks have.
     revision: u64,
@@ -106,7 +125,7 @@ impl Seen {
 
 impl Wanted {
     /// All tasks that the workload asks for, at its newest revision.
-    pub(super) fn of(workload: &Workload) -> Wanted {
+    pub(crate) fn of(workload: &Workload) -> Wanted {
         Wanted {
             workload: workload.name.clone(),
             revision: workload.revision,
@@ -116,17 +135,17 @@ impl Wanted {
     }
 
     /// All tasks of the newest revision, as soon as they are ready.
-    pub(super) fn just_ready(workload: &Workload) -> Wanted {
+    pub(crate) fn just_ready(workload: &Workload) -> Wanted {
         Wanted { stays: false, ..Wanted::of(workload) }
     }
 
     /// As many tasks as the workload asks for. Whether it is being updated as well doesn't matter.
-    pub(super) fn number_of(workload: &Workload) -> Wanted {
+    pub(crate) fn number_of(workload: &Workload) -> Wanted {
         Wanted { revision: 0, ..Wanted::just_ready(workload) }
     }
 
     /// As [`Wanted::of`], but at the newest revision that a user has made: if that has failed, the waiting says so.
-    pub(super) fn last_asked_for(workload: &Workload) -> Wanted {
+    pub(crate) fn last_asked_for(workload: &Workload) -> Wanted {
         let asked = workload.revisions.iter().rev().find(|known| known.origin() != RevisionOrigin::Rollback);
         let revision = asked.map_or(workload.revision, |known| known.number);
         Wanted { revision, ..Wanted::of(workload) }
@@ -310,7 +329,7 @@ impl Wanted {
 }
 
 /// Which task of a revision has failed, why, and what it has printed last.
-pub(super) fn why_failed(revision: &Revision) -> String {
+pub(crate) fn why_failed(revision: &Revision) -> String {
     format!("task/{}: {}{}", revision.failed_task, revision.failure, quoted(&revision.last_words))
 }
 
@@ -323,13 +342,13 @@ fn quoted(said: &str) -> String {
 ///
 /// # Errors
 /// Fails at once if that won't happen: a task has ended, the revision has failed, or another one has replaced it.
-pub(super) async fn until_ready(client: &Client, wanted: Vec<Wanted>, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) async fn until_ready(client: &Client, wanted: Vec<Wanted>, out: &mut Out) -> anyhow::Result<()> {
     within(client, "waiting for the tasks", out, async |out| watch(client, wanted, |_, _| false, out).await)
         .await
 }
 
 /// Waits until all tasks of a workload were started, whether they are ready or not, and whether they still run or not.
-pub(super) async fn until_started(client: &Client, wanted: Wanted, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) async fn until_started(client: &Client, wanted: Wanted, out: &mut Out) -> anyhow::Result<()> {
     within(client, "waiting for the tasks", out, async |out| {
         watch(client, vec![wanted], Wanted::has_started, out).await
     })
@@ -384,7 +403,7 @@ async fn watch(
 }
 
 /// Waits until a task runs that is being restored from a checkpoint.
-pub(super) async fn until_restored(client: &Client, id: &str, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) async fn until_restored(client: &Client, id: &str, out: &mut Out) -> anyhow::Result<()> {
     let mut watch = Watch::open(client, Kind::Task, "").await?;
     let mut waiting = Waiting::new(out);
     let (mut seen, gone) = (false, || anyhow::anyhow!("task/{id} was deleted"));
@@ -422,6 +441,35 @@ fn restoring(task: &Task) -> Option<String> {
 fn has_crashed_sidecar(task: &Task) -> bool {
     let is_down = task.containers.iter().any(|one| !one.init && !one.running && one.last_exit.is_some());
     task.phase() == TaskPhase::Running && task.unready && is_down
+}
+
+/// Waits until something is done, but no longer than `--timeout`. The error says what was still missing.
+pub(crate) async fn within<T>(
+    client: &Client,
+    what: &str,
+    out: &mut Out,
+    wait: impl AsyncFnOnce(&mut Out) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let Some(limit) = client.wait_limit() else { return wait(out).await };
+    if let Ok(ended) = tokio::time::timeout(limit, wait(out)).await {
+        return ended;
+    }
+    let limit = humantime::format_duration(limit);
+    match out.awaited() {
+        "" => anyhow::bail!("{what} took longer than {limit}"),
+        missing => anyhow::bail!("{what} took longer than {limit}: {missing}"),
+    }
+}
+
+/// Waits for something that goes on without `clusterctl`, too. Returns `None` if the user has pressed Ctrl-C.
+pub(crate) async fn unless_interrupted<T>(
+    wait: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<Option<T>> {
+    tokio::select! {
+        ended = wait => ended.map(Some),
+        // Dropping `wait` loses nothing: what it waits for goes on without it.
+        interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).context("listen for Ctrl-C"),
+    }
 }
 
 #[cfg(test)]

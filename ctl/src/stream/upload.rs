@@ -11,11 +11,11 @@ use tokio_util::io::ReaderStream;
 const CHUNK: usize = 1 << 20;
 
 /// A function that is called with the number of bytes that were sent so far.
-pub(super) type Sent = Arc<dyn Fn(u64) + Send + Sync>;
+pub(crate) type Sent = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// The pieces of a file. If the file can't be read to its end, the stream ends early and `unread` gets the error; the
 /// scheduler notices that the rest is missing.
-pub(super) fn pieces(
+pub(crate) fn pieces(
     file: File,
     sent: Sent,
     unread: impl Fn(std::io::Error) + Send + 'static,

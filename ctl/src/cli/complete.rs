@@ -1,0 +1,64 @@
+//! Shell completion of object names. An argument's value name, such as `TASK`, selects its candidates.
+
+use super::Cli;
+use crate::client::Client;
+use crate::connection::Connection;
+use crate::context::{self, ClientConfig};
+use crate::object::{self, Kind};
+use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap_complete::{ArgValueCandidates, CompletionCandidate};
+use std::time::Duration;
+
+/// How long the Tab key may wait for the cluster.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The command line, with candidates for its arguments.
+pub(crate) fn command() -> Command {
+    with_candidates(Cli::command())
+}
+
+fn with_candidates(command: Command) -> Command {
+    command.mut_args(add_candidates).mut_subcommands(with_candidates)
+}
+
+fn add_candidates(arg: Arg) -> Arg {
+    let value_name =
+        arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
+    let list: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
+        "CONTEXT" => Box::new(|| ClientConfig::load().unwrap_or_default().contexts.into_keys().collect()),
+        "TASK|NODE" => Box::new(|| [Kind::Task, Kind::Node].into_iter().flat_map(names).collect()),
+        name if name.contains("KIND") => Box::new(kinds_or_names),
+        name => match name.parse() {
+            Ok(kind) => Box::new(move || names(kind)),
+            Err(_) => return arg,
+        },
+    };
+    arg.add(ArgValueCandidates::new(move || list().into_iter().map(CompletionCandidate::new).collect()))
+}
+
+/// The words of the line that is being completed. The shell passes them after `--`.
+fn typed_words() -> Vec<String> {
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    words.skip_while(|word| word != "--").skip(1).collect()
+}
+
+/// The kinds, or the names of the kind that was already typed.
+fn kinds_or_names() -> Vec<String> {
+    let words = typed_words();
+    let complete_words = &words[..words.len().saturating_sub(1)];
+    match complete_words.iter().find_map(|word| word.parse().ok()) {
+        Some(kind) => names(kind),
+        None => Kind::ALL.iter().map(|kind| kind.plural().to_owned()).collect(),
+    }
+}
+
+/// The names of a kind's objects, or none if the cluster doesn't answer.
+fn names(kind: Kind) -> Vec<String> {
+    let list = async {
+        let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
+        let client = Client::new(&context::resolve(Connection::from_arg_matches(&typed)?)?)?;
+        anyhow::Ok(tokio::time::timeout(COMPLETION_TIMEOUT, object::list(&client, kind, "")).await??)
+    };
+    let objects = tokio::runtime::Runtime::new().ok().and_then(|runtime| runtime.block_on(list).ok());
+    objects.unwrap_or_default().iter().map(|object| object.name()).collect()
+}

@@ -1,0 +1,91 @@
+//! The top-level help, with commands grouped by topic, and hints for the commands of kubectl and docker.
+
+use super::Cli;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Command, CommandFactory};
+
+/// Each topic with its commands, separated by spaces.
+pub(super) const TOPICS: [(&str, &str); 7] = [
+    ("Deploy", "apply diff run edit scale restart rollout delete convert explain"),
+    ("Inspect", "get describe logs top stats why wait"),
+    ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
+    ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),
+    ("Images, volumes and secrets", "image registry volume secret config"),
+    ("Nodes and clusters", "cordon uncordon label taint cluster local debug"),
+    ("Settings", "context completion version"),
+];
+
+/// Commands of kubectl and docker (separated by spaces), and what to run instead.
+const EQUIVALENTS: [(&str, &str); 14] = [
+    ("ps", "clusterctl get tasks"),
+    ("create replace up compose stack", "clusterctl apply -f FILE"),
+    ("down", "clusterctl delete -f FILE"),
+    ("patch set autoscale expose annotate update", "clusterctl edit WORKLOAD"),
+    ("stop start kill", "clusterctl scale WORKLOAD --replicas N"),
+    ("inspect", "clusterctl describe KIND NAME"),
+    ("events", "clusterctl get events"),
+    ("images pull push build tag rmi load save", "clusterctl image --help"),
+    ("login logout", "clusterctl registry login HOST"),
+    ("cluster-info info", "clusterctl cluster status"),
+    ("api-resources", "clusterctl get --help"),
+    ("use-context set-context", "clusterctl context use NAME"),
+    ("get-contexts current-context", "clusterctl context list"),
+    ("move", "clusterctl migrate TASK"),
+];
+
+/// The command line as `--help` shows it. clap can't group subcommands, so the template lists them.
+pub(super) fn command() -> Command {
+    let command = Cli::command();
+    let (heading, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let line = |name| {
+        let about = command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+        format!("  {literal}{name:<13}{literal:#} {about}\n")
+    };
+    let topic = |(title, names): (&str, &'static str)| {
+        format!("{heading}{title}:{heading:#}\n{}\n", names.split(' ').map(line).collect::<String>())
+    };
+    let topics = TOPICS.map(topic).concat();
+    command.help_template(format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{topics}{heading}Options:{heading:#}\n{{options}}{{after-help}}"
+    ))
+}
+
+/// Adds the equivalent to the error for a command of kubectl or docker.
+pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
+        return error;
+    };
+    let equivalent = EQUIVALENTS.iter().find(|(names, _)| names.split(' ').any(|name| name == typed));
+    if let Some((_, equivalent)) = equivalent.filter(|_| error.kind() == ErrorKind::InvalidSubcommand) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![format!("use `{equivalent}`").into()]),
+        );
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_has_one_topic() {
+        let command = Cli::command();
+        let mut all: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
+        let mut listed: Vec<_> = TOPICS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+        all.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, all);
+    }
+
+    #[test]
+    fn foreign_commands_name_their_equivalent() {
+        for (line, expected) in [("ps -a", "get tasks"), ("config use-context prod", "context use")] {
+            let error =
+                command().try_get_matches_from(["dray"].into_iter().chain(line.split(' '))).unwrap_err();
+            assert!(with_hint(error).to_string().contains(expected), "{line}");
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Generates `docs/cli.md` from `--help`, and fails when the page is stale.
+
+use super::help;
+use clap::Command;
+
+fn page() -> String {
+    let mut root = help::command().term_width(100);
+    root.build();
+    let mut page = "# Command line\n\n<!-- Generated from --help: UPDATE_DOCS=1 cargo test -p clusterctl reference -->\n\n".to_owned();
+    page += &format!("`clusterctl` is also installed as `dray`.\n\n{}", code_block(root.clone()));
+    for (topic, names) in help::TOPICS {
+        page += &format!("\n## {topic}\n");
+        page.extend(names.split(' ').map(|name| section(root.find_subcommand(name).unwrap())));
+    }
+    page
+}
+
+fn section(command: &Command) -> String {
+    let name = command.get_bin_name().unwrap().trim_start_matches("clusterctl ");
+    let subcommands = command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help");
+    format!("\n### {name}\n\n{}{}", code_block(command.clone()), subcommands.map(section).collect::<String>())
+}
+
+/// The help of a command. The connection flags are shown once, at the top of the page.
+fn code_block(mut command: Command) -> String {
+    let help = command.render_help().to_string();
+    let paragraphs = help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Connection:"));
+    let lines: Vec<_> =
+        paragraphs.flat_map(|paragraph| paragraph.lines().map(str::trim_end).chain([""])).collect();
+    format!("```text\n{}\n```\n", lines.join("\n").trim_end())
+}
+
+#[test]
+fn cli_reference_is_up_to_date() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cli.md");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(path, page()).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == page(),
+        "docs/cli.md is stale: run this test with UPDATE_DOCS=1"
+    );
+}

@@ -1,0 +1,117 @@
+//! `context`: saves connections to clusters under names, and switches between them.
+
+use crate::connection::Connection;
+use crate::context::{ClientConfig, ClusterContext, DEFAULT};
+use crate::error::Usage;
+use crate::output::{Format, Out, table};
+use anyhow::{Result, ensure};
+use serde_json::json;
+use std::process::ExitCode;
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl context create prod --server 192.0.2.1:7000,192.0.2.2:7000 --cert-dir ./admin
+  clusterctl context use prod
+  clusterctl --context default get tasks
+
+The context `default` is the cluster on this machine. Contexts are saved in $DRAY_CONFIG, or in
+~/.config/dray/config.yaml.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Save --server and --cert-dir, or --socket, under a name
+    #[command(after_help = EXAMPLES)]
+    Create {
+        /// Name of the new context
+        name: String,
+    },
+    /// Set the current context
+    #[command(after_help = EXAMPLES)]
+    Use {
+        /// Name of the context
+        #[arg(value_name = "CONTEXT")]
+        name: String,
+    },
+    /// List the contexts
+    #[command(visible_alias = "ls", after_help = EXAMPLES)]
+    List {
+        /// Output format
+        #[arg(short, long, default_value = "table")]
+        output: Format,
+    },
+    /// Delete a context. The cluster and the certificates are not affected
+    #[command(visible_alias = "rm", after_help = EXAMPLES)]
+    Delete {
+        /// Name of the context
+        #[arg(value_name = "CONTEXT")]
+        name: String,
+    },
+}
+
+pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Out) -> Result<ExitCode> {
+    let mut config = ClientConfig::load()?;
+    let done = match &args.command {
+        Command::List { output } => return list(&config, *output, out).map(|()| ExitCode::SUCCESS),
+        Command::Create { name } => {
+            ensure!(config.get(name).is_err(), "context {name:?} already exists; delete it first");
+            config.contexts.insert(name.clone(), from_flags(flags)?);
+            format!("context/{name} created")
+        }
+        Command::Use { name } => {
+            config.get(name)?;
+            config.current_context = Some(name.clone());
+            format!("switched to context/{name}")
+        }
+        Command::Delete { name } => {
+            config.get(name)?;
+            ensure!(config.contexts.remove(name).is_some(), "the context `{DEFAULT}` can't be deleted");
+            config.current_context.take_if(|current| current == name);
+            format!("context/{name} deleted")
+        }
+    };
+    config.save()?;
+    out.line(done)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn from_flags(flags: &Connection) -> Result<ClusterContext> {
+    let has_files = [&flags.ca, &flags.cert, &flags.key].into_iter().any(Option::is_some);
+    let absolute = |path| std::path::absolute(path).map(Some);
+    match (flags.server.as_slice(), &flags.cert_dir, &flags.socket) {
+        ([_, ..], Some(dir), None) if !has_files => {
+            ensure!(dir.join("ca.pem").exists(), "{} has no ca.pem", dir.display());
+            Ok(ClusterContext { servers: flags.server.clone(), cert_dir: absolute(dir)?, socket: None })
+        }
+        ([], None, Some(socket)) if !has_files => {
+            Ok(ClusterContext { socket: absolute(socket)?, ..Default::default() })
+        }
+        _ => Err(Usage("a context needs either --server and --cert-dir, or only --socket".into()).into()),
+    }
+}
+
+fn list(config: &ClientConfig, format: Format, out: &mut Out) -> Result<()> {
+    let saved = config.contexts.iter().map(|(name, context)| {
+        let socket = context.socket.as_ref().map(|path| path.display().to_string());
+        (name.as_str(), socket.unwrap_or_else(|| context.servers.join(",")))
+    });
+    let mut all = std::iter::once((DEFAULT, "this machine".to_owned())).chain(saved);
+    match format {
+        Format::Data(encoding) => {
+            out.data(encoding, &json!({ "currentContext": config.current(), "contexts": config.contexts }))?;
+        }
+        Format::Name => all.try_for_each(|(name, _)| out.line(name))?,
+        Format::Table | Format::Wide => {
+            let mark = |name| if name == config.current() { "*" } else { "" };
+            let rows = all.map(|(name, endpoint)| vec![mark(name).into(), name.into(), endpoint]).collect();
+            out.bytes(table::plain(&["CURRENT", "NAME", "ENDPOINT"], rows).as_bytes())?;
+        }
+    }
+    Ok(())
+}

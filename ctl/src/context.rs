@@ -1,0 +1,137 @@
+//! Named connections to clusters, saved in `~/.config/dray/config.yaml`.
+
+use crate::connection::{Connection, variable};
+use crate::output::yaml;
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Write};
+use std::path::PathBuf;
+
+/// The built-in context: whichever cluster runs on this machine.
+pub(crate) const DEFAULT: &str = "default";
+
+/// The configuration file of `clusterctl`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct ClientConfig {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) current_context: Option<String>,
+    pub(crate) contexts: BTreeMap<String, ClusterContext>,
+}
+
+/// How to reach one cluster: by addresses and certificates, or by a Unix socket.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct ClusterContext {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) servers: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cert_dir: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) socket: Option<PathBuf>,
+}
+
+/// Completes the connection flags from the context that applies.
+pub(crate) fn resolve(flags: Connection) -> Result<Connection> {
+    resolve_with(flags, &variable, ClientConfig::load)
+}
+
+/// Flags take precedence over environment variables, and those over the current context. So a script that names its cluster
+/// never reaches the one that its user last worked with.
+fn resolve_with(
+    flags: Connection,
+    variable: &dyn Fn(&str) -> Option<String>,
+    load: impl FnOnce() -> Result<ClientConfig>,
+) -> Result<Connection> {
+    let has_address = flags.socket.is_some() || !flags.server.is_empty();
+    let is_set = |name| variable(name).is_some();
+    let named = match flags.context.clone() {
+        None if has_address || is_set("DRAY_SOCKET") || is_set("DRAY_SERVER") => return Ok(flags),
+        named => named.or_else(|| variable("DRAY_CONTEXT")),
+    };
+    if named.is_none() && is_set("DRAY_LOCAL_DIR") {
+        return Ok(flags);
+    }
+    let config = load()?;
+    let context = config.get(named.as_deref().unwrap_or(config.current()))?;
+    let cert_dir = flags.cert_dir.clone().or(context.cert_dir.filter(|_| flags.socket.is_none()));
+    let flags = Connection { cert_dir, ..flags };
+    Ok(if has_address {
+        flags
+    } else {
+        Connection { server: context.servers, socket: context.socket, ..flags }
+    })
+}
+
+impl ClientConfig {
+    /// Reads the file. A missing file is an empty configuration.
+    pub(crate) fn load() -> Result<ClientConfig> {
+        let Some(path) = path() else { return Ok(ClientConfig::default()) };
+        let config = match std::fs::read_to_string(&path) {
+            Ok(text) => serde_saphyr::from_str(&text).map_err(anyhow::Error::new),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(ClientConfig::default()),
+            Err(error) => Err(error.into()),
+        };
+        config.with_context(|| format!("failed to read {}", path.display()))
+    }
+
+    /// Replaces the file atomically.
+    pub(crate) fn save(&self) -> Result<()> {
+        let path =
+            std::path::absolute(path().context("no place for the configuration: set HOME or DRAY_CONFIG")?)?;
+        let save = || {
+            let dir = path.parent().context("not a file")?;
+            std::fs::create_dir_all(dir)?;
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
+            file.write_all(yaml(self)?.as_bytes())?;
+            file.persist(&path)?;
+            anyhow::Ok(())
+        };
+        save().with_context(|| format!("failed to write {}", path.display()))
+    }
+
+    pub(crate) fn current(&self) -> &str {
+        self.current_context.as_deref().unwrap_or(DEFAULT)
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Result<ClusterContext> {
+        let found =
+            if name == DEFAULT { Some(ClusterContext::default()) } else { self.contexts.get(name).cloned() };
+        found.with_context(|| {
+            format!("context {name:?} not found; `clusterctl context list` shows the contexts")
+        })
+    }
+}
+
+fn path() -> Option<PathBuf> {
+    let config_home = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
+    variable("DRAY_CONFIG").or_else(|| Some(config_home()? + "/dray/config.yaml")).map(PathBuf::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_win_over_variables_and_variables_over_the_current_context() {
+        let file =
+            "{currentContext: prod, contexts: {prod: {servers: [p], certDir: /p}, test: {servers: [t]}}}";
+        let named = |name: &str| Connection { context: Some(name.into()), ..Default::default() };
+        let server = Connection { server: vec!["flag".into()], ..Default::default() };
+        for (flags, (name, value), expected) in [
+            (Connection::default(), ("", ""), Some("p")),
+            (Connection::default(), ("DRAY_CONTEXT", "test"), Some("t")),
+            (Connection::default(), ("DRAY_LOCAL_DIR", "/l"), Some("")),
+            (Connection::default(), ("DRAY_SERVER", "s"), Some("")),
+            (named("test"), ("DRAY_SERVER", "s"), Some("t")),
+            (named(DEFAULT), ("", ""), Some("")),
+            (named("typo"), ("", ""), None),
+            (server, ("DRAY_CONTEXT", "test"), Some("flag")),
+        ] {
+            let variable = |asked: &str| (asked == name).then(|| value.to_owned());
+            let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?));
+            assert_eq!(resolved.ok().map(|flags| flags.server.concat()).as_deref(), expected, "{name}");
+        }
+    }
+}

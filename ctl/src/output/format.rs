@@ -1,0 +1,79 @@
+//! The values of `--output`.
+
+use super::jsonpath::Template;
+use clap::builder::{PossibleValue, StringValueParser, TypedValueParser, ValueParserFactory};
+use std::ffi::OsStr;
+
+/// How results are printed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Format {
+    #[default]
+    Table,
+    /// A table with more columns.
+    Wide,
+    /// `KIND/NAME`, one per line.
+    Name,
+    Data(Encoding),
+}
+
+/// How a whole object is printed for other programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Json,
+    Yaml,
+    JsonPath(&'static Template),
+}
+
+const FORMATS: [(&str, Format); 5] = [
+    ("table", Format::Table),
+    ("wide", Format::Wide),
+    ("json", Format::Data(Encoding::Json)),
+    ("yaml", Format::Data(Encoding::Yaml)),
+    ("name", Format::Name),
+];
+
+impl Format {
+    /// Whether the format is for people, and not for programs.
+    pub(crate) fn is_for_people(self) -> bool {
+        matches!(self, Format::Table | Format::Wide)
+    }
+
+    fn parse(text: &str) -> Result<Format, String> {
+        if let Some(template) = text.strip_prefix("jsonpath=") {
+            // Leaked, so that a format can be copied. There is one per process.
+            return Ok(Format::Data(Encoding::JsonPath(Box::leak(Box::new(template.parse()?)))));
+        }
+        let known = FORMATS.iter().find(|(name, _)| *name == text).map(|(_, format)| *format);
+        known.ok_or_else(|| "expected table, wide, json, yaml, name or jsonpath=TEMPLATE".into())
+    }
+}
+
+/// Parses a [`Format`], and lists the formats for `--help` and shell completion.
+#[derive(Clone)]
+pub(crate) struct FormatParser;
+
+impl ValueParserFactory for Format {
+    type Parser = FormatParser;
+
+    fn value_parser() -> FormatParser {
+        FormatParser
+    }
+}
+
+impl TypedValueParser for FormatParser {
+    type Value = Format;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<Format, clap::Error> {
+        StringValueParser::new().try_map(|text| Format::parse(&text)).parse_ref(command, arg, value)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        let names = FORMATS.iter().map(|(name, _)| *name).chain(["jsonpath=TEMPLATE"]);
+        Some(Box::new(names.map(PossibleValue::new)))
+    }
+}

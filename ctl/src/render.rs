@@ -1,0 +1,75 @@
+//! Renders cluster objects as tables, descriptions, diffs and JSON.
+
+pub(crate) mod diff;
+pub(crate) mod status;
+#[cfg(test)]
+mod tests;
+pub(crate) mod view;
+
+use crate::object::{Kind, Object};
+use crate::output::describe::section;
+use crate::output::table::plain;
+use crate::output::word::title;
+use crate::output::{Format, Out, Style};
+
+impl Out {
+    /// Prints objects. If `single` is set, one object is printed for programs without a list around it.
+    pub(crate) fn objects(&mut self, objects: &[Object], style: Style, single: bool) -> anyhow::Result<()> {
+        match (style.format, objects) {
+            (Format::Table | Format::Wide, _) => self.bytes(table(objects, style).as_bytes())?,
+            (Format::Data(encoding), [object]) if single => self.data(encoding, object)?,
+            (Format::Data(encoding), _) => self.data(encoding, &view::ListView::of(objects))?,
+            (Format::Name, _) => {
+                for object in objects {
+                    self.line(format_args!("{}/{}", object.kind().word(), object.name()))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes a table of objects of one kind. Without objects it has no heading, either.
+pub(crate) fn table(objects: &[Object], style: Style) -> String {
+    let Some(first) = objects.first() else { return String::new() };
+    let wide = style.format == Format::Wide;
+    let mut heading = heading(first.kind(), wide);
+    let mut rows: Vec<_> = objects.iter().map(|object| row(object, wide, style.now_ms)).collect();
+    let remarks: Vec<_> = objects.iter().map(|object| object.remark(style.now_ms)).collect();
+    if !wide && remarks.iter().any(|remark| !remark.is_empty()) {
+        heading.push("MESSAGE");
+        rows.iter_mut().zip(remarks).for_each(|(row, remark)| row.push(remark));
+    }
+    plain(if style.headers { &heading } else { &[] }, rows)
+}
+
+/// The titles of the columns for a kind of object.
+pub(crate) fn heading(kind: Kind, wide: bool) -> Vec<&'static str> {
+    let facts = kind.facts();
+    let more = if wide { facts.wide_columns } else { &[] };
+    [facts.columns, more].concat()
+}
+
+/// The cells of one object.
+pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
+    let (mut cells, more) = object.cells(now_ms);
+    if wide {
+        cells.extend(more);
+    }
+    cells.iter_mut().filter(|cell| cell.is_empty()).for_each(|cell| cell.push('-'));
+    cells
+}
+
+/// Describes an object, and below it the objects that are part of it, by kind.
+pub(crate) fn describe(
+    object: &Object,
+    parts: &[(Kind, Vec<Object>)],
+    now_ms: u64,
+) -> anyhow::Result<String> {
+    let mut text = object.describe(now_ms)?;
+    for (kind, objects) in parts.iter().filter(|(_, objects)| !objects.is_empty()) {
+        let style = Style { format: Format::Table, headers: true, now_ms };
+        text.push_str(&section(&title(kind.plural()), &table(objects, style)));
+    }
+    Ok(text)
+}

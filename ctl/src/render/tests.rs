@@ -1,0 +1,481 @@
+//! What people and programs see of sample messages, as files in `golden/`.
+//! `DRAY_BLESS=1 cargo test -p clusterctl` writes them anew; review them as
+//! carefully as code.
+
+use super::*;
+use crate::object::{Kind, task_status};
+use crate::output::Encoding;
+use crate::output::tests::Written;
+use crate::output::{Format, Style, text, word, yaml};
+use dray_proto::v1 as wire;
+use std::path::Path;
+
+const NOW_MS: u64 = 1_700_000_600_000;
+const THEN_MS: u64 = 1_700_000_000_000;
+
+fn check(name: &str, text: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/render/golden").join(name);
+    if std::env::var_os("DRAY_BLESS").is_some() {
+        std::fs::write(&path, text).unwrap();
+    }
+    let expected = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(
+        text == expected,
+        "{name} differs:\n{}",
+        similar::TextDiff::from_lines(&expected, text).unified_diff()
+    );
+}
+
+fn labels(pairs: &[(&str, &str)]) -> std::collections::BTreeMap<String, String> {
+    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+}
+
+fn workload() -> wire::Workload {
+    let limits =
+        wire::Quantities { cpu_millis: Some(1_500), memory_bytes: Some(64 << 20), ..Default::default() };
+    let container = wire::Container {
+        name: "main".into(),
+        image: "redis:7".into(),
+        args: vec!["--port".into(), "6379".into()],
+        ports: vec![wire::Port { port: 6379, publish: 7000, ..Default::default() }],
+        resources: Some(wire::Resources { requests: None, limits: Some(limits) }),
+        ..Default::default()
+    };
+    let template = wire::Template { containers: vec![container], ..Default::default() };
+    wire::Workload {
+        name: "redis".into(),
+        labels: labels(&[("app", "redis"), ("tier", "cache")]),
+        spec: Some(wire::WorkloadSpec {
+            kind: wire::WorkloadKind::Service.into(),
+            replicas: 3,
+            template: Some(template),
+            ..Default::default()
+        }),
+        revision: 2,
+        etag: "17".into(),
+        created_ms: THEN_MS,
+        running: 2,
+        updated: 1,
+        unready: 1,
+        deleting: false,
+        rollout: Some(wire::Rollout { from: 1, paused: false }),
+        wanted: 3,
+        service_ip: "10.89.0.2".into(),
+        ..Default::default()
+    }
+}
+
+fn task() -> wire::Task {
+    wire::Task {
+        id: "redis-0".into(),
+        workload: "redis".into(),
+        slot: 0,
+        revision: 2,
+        epoch: 3,
+        ip: "10.88.0.9".into(),
+        mac: "02:d7:0a:58:00:09".into(),
+        node: "node-1".into(),
+        desired: wire::Desired::Run.into(),
+        phase: wire::TaskPhase::Running.into(),
+        created_ms: THEN_MS,
+        since_ms: THEN_MS + 1_234,
+        migration: "m-3".into(),
+        labels: labels(&[("app", "redis")]),
+        image: "redis:7".into(),
+        ..Default::default()
+    }
+}
+
+/// Three tasks besides one that runs: one waits for a node, one was killed because its memory was full, one can't serve.
+fn troubled() -> Vec<Object> {
+    let pending = wire::Task {
+        id: "redis-1".into(),
+        node: String::new(),
+        migration: String::new(),
+        phase: wire::TaskPhase::Pending.into(),
+        message: "0 of 3 nodes fit: 2 lack memory, 1 is cordoned".into(),
+        ..task()
+    };
+    let exit = wire::Exit { code: 137, signal: 9, oom_killed: true, node_oom: false, at_ms: NOW_MS - 5_000 };
+    let killed = wire::Task {
+        id: "redis-2".into(),
+        migration: String::new(),
+        phase: wire::TaskPhase::Backoff.into(),
+        restarts: 4,
+        last_exit: Some(exit),
+        ..task()
+    };
+    let unready = wire::Task {
+        id: "redis-3".into(),
+        migration: String::new(),
+        unready: true,
+        message: "readiness: HTTP 503 from :8080/healthz".into(),
+        ..task()
+    };
+    vec![Object::Task(task()), Object::Task(pending), Object::Task(killed), Object::Task(unready)]
+}
+
+fn node() -> wire::Node {
+    wire::Node {
+        name: "node-1".into(),
+        labels: labels(&[("zone", "a")]),
+        capacity: Some(wire::Quantities {
+            cpu_millis: Some(2_000),
+            memory_bytes: Some(4 << 30),
+            pids: Some(32_768),
+            disk_bytes: Some(100 << 30),
+        }),
+        used: Some(wire::Quantities {
+            cpu_millis: Some(250),
+            memory_bytes: Some(64 << 20),
+            pids: Some(100),
+            disk_bytes: Some(20 << 30),
+        }),
+        liveness: wire::Liveness::Ready.into(),
+        cordoned: true,
+        peer_address: "10.77.0.11:7100".into(),
+        underlay_ip: "10.77.0.11".into(),
+        overlay_ip: "10.88.0.2".into(),
+        capabilities: Some(wire::Capabilities {
+            kernel: "6.18.0".into(),
+            criu: "4.2.1".into(),
+            cgroup: "hybrid".into(),
+            agent_version: "0.1.0".into(),
+            cpus: 2,
+            ..Default::default()
+        }),
+        registered_ms: THEN_MS,
+        since_ms: THEN_MS,
+        tasks: 1,
+        ..Default::default()
+    }
+}
+
+fn terms() -> wire::MigrationTerms {
+    wire::MigrationTerms {
+        mode: wire::MigrationMode::Auto.into(),
+        engine: wire::Engine::WriteProtect.into(),
+        downtime_budget_ms: 100,
+        timeout_ms: 600_000,
+        on_timeout: wire::OnTimeout::Cancel.into(),
+        bandwidth_bytes_per_s: 200 << 20,
+        verify: wire::Verification::State.into(),
+    }
+}
+
+fn round(number: u32, sent_bytes: u64, dirty_bytes: u64, took_us: u64) -> wire::Round {
+    wire::Round { number, sent_bytes, dirty_bytes, took_us }
+}
+
+/// A migration whose task still runs on the source.
+fn copying() -> wire::Migration {
+    let migration = migration();
+    wire::Migration {
+        name: "m-5".into(),
+        group: "g-5".into(),
+        phase: wire::MigrationPhase::PreCopy.into(),
+        history: migration.history[..4].to_vec(),
+        steps: Vec::new(),
+        rounds: Vec::new(),
+        bytes: 0,
+        frozen_bytes: 0,
+        memory_bytes: 0,
+        freeze_us: 0,
+        sent: None,
+        progress: Some(wire::Progress {
+            round: 2,
+            sent: Some(wire::Bytes { memory: 300 << 20, files: 1 << 20, checkpoint: 0 }),
+            remaining_bytes: 14 << 20,
+            dirty_bytes_per_s: 40 << 20,
+            bandwidth_bytes_per_s: 110 << 20,
+            estimated_freeze_us: 187_000,
+            estimated_memory_us: 27_000,
+            estimated_files_us: 110_000,
+            throttle_percent: 20,
+        }),
+        ..migration
+    }
+}
+
+fn migration() -> wire::Migration {
+    use wire::MigrationPhase::{
+        Cleaned, Committed, Converged, Frozen, PreCopy, Prepared, Requested, Reserved, Restored, Resumed,
+    };
+    let times = [
+        (Requested, 0),
+        (Reserved, 4),
+        (Prepared, 41),
+        (PreCopy, 52),
+        (Converged, 1_902),
+        (Frozen, 1_920),
+        (Restored, 1_998),
+        (Committed, 1_998),
+        (Resumed, 2_009),
+        (Cleaned, 3_250),
+    ];
+    let step = |side: wire::Side, name: &str, at_us, took_us| wire::Step {
+        side: side.into(),
+        name: name.into(),
+        began_us: THEN_MS * 1_000 + at_us,
+        took_us,
+    };
+    wire::Migration {
+        name: "m-3".into(),
+        task: "redis-0".into(),
+        source: "node-1".into(),
+        target: "node-2".into(),
+        epoch: 3,
+        phase: Cleaned.into(),
+        reason: "user".into(),
+        failure: String::new(),
+        history: times
+            .map(|(phase, at)| wire::PhaseTime { phase: phase.into(), at_ms: THEN_MS + at })
+            .to_vec(),
+        steps: vec![
+            step(wire::Side::Target, "prepare", 500, 39_200),
+            step(wire::Side::Source, "dump", 52_000, 31_400),
+            step(wire::Side::Target, "restore", 85_000, 42_700),
+        ],
+        bytes: 270_000_000,
+        memory_bytes: 256 << 20,
+        freeze_us: 78_700,
+        deadline_ms: THEN_MS + 60_000,
+        terms: Some(terms()),
+        rounds: vec![round(1, 256 << 20, 14 << 20, 1_700_000), round(2, 14 << 20, 900_000, 110_000)],
+        sent: Some(wire::Bytes { memory: 268_000_000, files: 1_200_000, checkpoint: 800_000 }),
+        frozen_bytes: 1_700_000,
+        ..Default::default()
+    }
+}
+
+fn checkpoint() -> wire::Checkpoint {
+    wire::Checkpoint {
+        name: "redis-0-57".into(),
+        subject: Some(wire::CheckpointSubject {
+            task: "redis-0".into(),
+            labels: labels(&[("app", "redis")]),
+            spec: workload().spec,
+            revision: 2,
+            ip: "10.88.0.9".into(),
+            image_digest: image().digest,
+            base: "redis-0-41".into(),
+        }),
+        phase: wire::CheckpointPhase::Ready.into(),
+        reason: wire::CheckpointOrigin::Policy.into(),
+        node: "node-1".into(),
+        epoch: 3,
+        leave_running: true,
+        created_ms: THEN_MS,
+        file: Some(wire::CheckpointFile {
+            digest: "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08".into(),
+            size_bytes: 11 << 20,
+            at_ms: THEN_MS + 1_400,
+        }),
+        figures: Some(wire::CheckpointFigures {
+            memory_bytes: 256 << 20,
+            content_bytes: 40 << 20,
+            freeze_us: 48_300,
+            took_us: 2_310_000,
+        }),
+        holders: vec!["node-1".into(), "node-3".into()],
+        ..Default::default()
+    }
+}
+
+/// Two checkpoints: one has failed, one is on no node any more.
+fn useless() -> [wire::Checkpoint; 2] {
+    let failed = wire::Checkpoint {
+        name: "redis-0-60".into(),
+        phase: wire::CheckpointPhase::Failed.into(),
+        reason: wire::CheckpointOrigin::User.into(),
+        failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \x1b[1m this".into(),
+        leave_running: false,
+        file: None,
+        figures: None,
+        holders: Vec::new(),
+        ..checkpoint()
+    };
+    let lost = wire::Checkpoint { name: "before".into(), holders: Vec::new(), ..checkpoint() };
+    [failed, lost]
+}
+
+fn event() -> wire::Event {
+    wire::Event {
+        by: "ann".into(),
+        repeats: 0,
+        first_ms: 0,
+        index: 42,
+        at_ms: NOW_MS - 30_000,
+        level: wire::EventLevel::Warning.into(),
+        object: "migration/m-3".into(),
+        reason: "Aborted".into(),
+        message: "redis-0 stays on node-1:\nCRIU failed".into(),
+    }
+}
+
+fn image() -> wire::Image {
+    wire::Image {
+        reference: "redis:7".into(),
+        digest: "sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c".into(),
+        size_bytes: 8_500_000,
+        nodes: vec!["node-1".into(), "node-2".into()],
+        imported_ms: THEN_MS,
+    }
+}
+
+/// A volume that a task uses, and one that was left behind.
+fn volumes() -> Vec<Object> {
+    let used = wire::Volume {
+        name: "db-0/data".into(),
+        node: "node-2".into(),
+        size_bytes: 10 << 30,
+        created_ms: THEN_MS,
+        task: "db-0".into(),
+        dir: "db-0.data.1700000000000@m-7".into(),
+        copy_node: "node-3".into(),
+        copy_ms: NOW_MS - 42_000,
+        copy_dir: "db-0.data.1700000000000@c-90".into(),
+        replication_error: "failed to replicate to node-3: No space left on device".into(),
+        reserved_bytes: 10 << 30,
+        usage: Some(wire::VolumeUsage {
+            size_bytes: 4 << 30,
+            used_bytes: 1 << 30,
+            free_bytes: 3 << 30,
+            used_inodes: 1000,
+            free_inodes: 0,
+        }),
+        ..Default::default()
+    };
+    let left = wire::Volume {
+        name: "db-0/data.1".into(),
+        node: "node-1".into(),
+        task: String::new(),
+        dir: "db-0.data.1690000000000@1".into(),
+        copy_node: String::new(),
+        copy_ms: 0,
+        copy_dir: String::new(),
+        replication_error: String::new(),
+        usage: None,
+        ..used.clone()
+    };
+    vec![Object::Volume(used), Object::Volume(left)]
+}
+
+/// One or more objects of each kind.
+fn samples() -> Vec<(Kind, Vec<Object>)> {
+    let aborted = wire::Migration {
+        name: "m-4".into(),
+        phase: wire::MigrationPhase::Aborted.into(),
+        failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \x1b[1m this".into(),
+        history: vec![
+            migration().history[0],
+            wire::PhaseTime { phase: wire::MigrationPhase::Aborted.into(), at_ms: THEN_MS + 900 },
+        ],
+        steps: Vec::new(),
+        rounds: Vec::new(),
+        sent: None,
+        bytes: 0,
+        frozen_bytes: 0,
+        memory_bytes: 0,
+        freeze_us: 0,
+        ..migration()
+    };
+    vec![
+        (Kind::Workload, vec![Object::Workload(workload())]),
+        (Kind::Task, troubled()),
+        (Kind::Node, vec![Object::Node(node())]),
+        (Kind::Migration, [migration(), aborted, copying()].map(Object::Migration).to_vec()),
+        (Kind::Checkpoint, [checkpoint()].into_iter().chain(useless()).map(Object::Checkpoint).collect()),
+        (Kind::Image, vec![Object::Image(image())]),
+        (Kind::Volume, volumes()),
+        (Kind::Event, vec![Object::Event(event())]),
+    ]
+}
+
+/// What [`Out::objects`] writes.
+fn shown(objects: &[Object], format: Format, single: bool) -> String {
+    let written = Written::default();
+    let mut out = Out::to(written.clone());
+    out.objects(objects, Style { format, headers: true, now_ms: NOW_MS }, single).unwrap();
+    written.text()
+}
+
+#[test]
+fn tables() {
+    for (kind, objects) in samples() {
+        let tables = shown(&objects, Format::Table, false) + "\n" + &shown(&objects, Format::Wide, false);
+        check(&format!("{}.table.txt", kind.word()), &tables);
+    }
+}
+
+#[test]
+fn json_and_yaml() {
+    for (kind, objects) in samples() {
+        check(&format!("{}.json", kind.word()), &shown(&objects[..1], Format::Data(Encoding::Json), true));
+    }
+    let all: Vec<Object> = samples().into_iter().flat_map(|(_, objects)| objects).collect();
+    check("list.yaml", &shown(&all, Format::Data(Encoding::Yaml), false));
+}
+
+#[test]
+fn names() {
+    let all: Vec<Object> = samples().into_iter().flat_map(|(_, objects)| objects).collect();
+    let expected = "workload/redis\ntask/redis-0\ntask/redis-1\ntask/redis-2\ntask/redis-3\nnode/node-1\n\
+        migration/m-3\nmigration/m-4\nmigration/m-5\ncheckpoint/redis-0-57\ncheckpoint/redis-0-60\n\
+        checkpoint/before\nimage/redis:7\n\
+        volume/db-0/data\nvolume/db-0/data.1\nevent/42\n";
+    assert_eq!(shown(&all, Format::Name, false), expected);
+}
+
+#[test]
+fn descriptions() {
+    for (kind, objects) in samples() {
+        let mut parts = Vec::new();
+        if matches!(kind, Kind::Workload | Kind::Node) {
+            parts.push((Kind::Task, troubled()));
+        }
+        if kind != Kind::Image {
+            parts.push((Kind::Event, vec![Object::Event(event())]));
+        }
+        let texts: Vec<String> =
+            objects.iter().map(|object| describe(object, &parts, NOW_MS).unwrap()).collect();
+        check(&format!("{}.describe.txt", kind.word()), &texts.join("\n"));
+    }
+}
+
+#[test]
+fn a_printed_workload_is_a_manifest_with_a_status() {
+    let mut value: serde_json::Value =
+        serde_json::from_str(&shown(&[Object::Workload(workload())], Format::Data(Encoding::Json), true))
+            .unwrap();
+    value.as_object_mut().unwrap().remove("status").unwrap();
+    let manifest: crate::manifest::Manifest = serde_json::from_value(value).unwrap();
+    assert_eq!(manifest.spec, workload().spec.unwrap().try_into().unwrap());
+}
+
+#[test]
+fn a_task_says_what_a_checkpoint_does_to_it() {
+    let stopped = wire::Task {
+        phase: wire::TaskPhase::Stopped.into(),
+        migration: String::new(),
+        suspended: "before".into(),
+        ..task()
+    };
+    assert_eq!(task_status(&stopped), "Stopped,suspended(before)");
+    let going = wire::Task {
+        phase: wire::TaskPhase::Preparing.into(),
+        suspended: String::new(),
+        restore: "before".into(),
+        ..stopped
+    };
+    assert_eq!(task_status(&going), "Preparing,restoring(before)");
+}
+
+#[test]
+fn a_diff_shows_what_changes() {
+    let mut after = workload().spec.unwrap();
+    after.replicas = 5;
+    let text = diff::specs("redis", workload().spec, Some(after)).unwrap();
+    check("scale.diff", &text);
+    assert_eq!(diff::specs("redis", workload().spec, workload().spec).unwrap(), "");
+}
