@@ -44,13 +44,10 @@ pub(crate) mod volume;
 pub(crate) mod wait;
 pub(crate) mod why;
 
-use crate::client::Client;
 use crate::error::Usage;
 use crate::object::{Kind, Target};
-use crate::output::text::now_ms;
-use crate::output::{Format, Out, Style};
-use anyhow::Context;
-use std::process::ExitCode;
+use crate::output::{Format, Style};
+use dray_linux::clock::unix_ms;
 
 /// The exit code after Ctrl-C, as shells have it.
 const INTERRUPTED: u8 = 130;
@@ -62,7 +59,7 @@ fn request_id() -> String {
 
 /// Shows results in this format, with ages as of now.
 fn style(format: Format) -> Style {
-    Style { format, headers: true, now_ms: now_ms() }
+    Style { format, headers: true, now_ms: unix_ms() }
 }
 
 /// What is added to the messages of `--dry-run`.

@@ -18,7 +18,6 @@ pub(crate) mod word;
 pub(crate) use format::{Encoding, Format};
 
 use crate::error::Usage;
-use clap::ValueEnum;
 use dray_proto::v1::Stream;
 use serde::Serialize;
 use std::fmt::Display;

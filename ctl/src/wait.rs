@@ -6,9 +6,10 @@ use crate::client::Client;
 use crate::object::{Kind, Object, is_job, is_ready, task_status};
 use crate::output::Out;
 use crate::output::progress::Waiting;
-use crate::output::text::{now_ms, rfc3339};
+use crate::output::text::rfc3339;
 use crate::watch::{Change, Watch};
 use anyhow::Context;
+use dray_linux::clock::unix_ms;
 use dray_model::update::UpdatePolicy;
 use dray_proto::v1::{Revision, RevisionOrigin, Run, Task, TaskPhase, Workload, WorkloadKind};
 use std::collections::BTreeMap;
@@ -384,7 +385,7 @@ async fn watch(
         }
         let mut open = None;
         for (wanted, steady) in wanted.iter().zip(&mut steady) {
-            if !steady.look(wanted, &seen, waited, now_ms()) {
+            if !steady.look(wanted, &seen, waited, unix_ms()) {
                 open.get_or_insert(wanted);
             }
         }

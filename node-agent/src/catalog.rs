@@ -3,7 +3,7 @@
 //! The catalog is kept in a file, too. So a restarted agent can answer at once, also if no scheduler runs.
 
 use crate::machine::Machine;
-use container_runtime::replace_file;
+use dray_linux::file::replace_file;
 use dray_model::catalog::{self, CatalogChange};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

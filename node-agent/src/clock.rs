@@ -1,21 +1,8 @@
-//! The time of day, and a stopwatch for the steps of a migration.
+//! A stopwatch for the steps of a migration.
 
+use dray_linux::clock::unix_us;
 use dray_model::migration::{Side, Step};
 use std::time::{Duration, Instant};
-
-/// The time of day in Unix milliseconds.
-pub(crate) fn unix_ms() -> u64 {
-    u64::try_from(unix().as_millis()).unwrap_or(u64::MAX)
-}
-
-/// The time of day in Unix microseconds.
-pub(crate) fn unix_us() -> u64 {
-    u64::try_from(unix().as_micros()).unwrap_or(u64::MAX)
-}
-
-fn unix() -> Duration {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
-}
 
 /// A stopwatch for steps that one side of a migration takes one after the other.
 #[derive(Debug)]

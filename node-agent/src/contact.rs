@@ -5,7 +5,7 @@
 //! suspended.
 
 use agent_core::fence;
-use container_runtime::boot_ms;
+use dray_linux::clock::boot_ms;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;

@@ -10,7 +10,6 @@ mod perform;
 
 pub(crate) use perform::Parts;
 
-use crate::clock::unix_ms;
 use crate::contact::Contact;
 use crate::handle::{Incoming, Message, NodeEnds, publish};
 use crate::instance::thaw_all;
@@ -20,6 +19,7 @@ use agent_core::health::{Run, examined};
 use agent_core::reconcile::{awaited, begin};
 use agent_core::{Action, Event, Observed, Reports, Stage, adjusted, reconcile};
 use anyhow::Result;
+use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use ledger::{Ledger, Page, Standing};

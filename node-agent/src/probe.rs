@@ -19,7 +19,6 @@ mod turns;
 pub(crate) use record::{extend_start, recall, remember, standing};
 pub(crate) use turns::Turns;
 
-use crate::clock::unix_ms;
 use crate::handle::NodeHandle;
 use crate::instance::Member;
 use crate::machine::Machine;
@@ -28,6 +27,7 @@ use agent_core::health::{Checkup, Failure, Probes, Record, Role, Run, Standing};
 use agent_core::several::restarts_separately;
 use anyhow::Result;
 use container_image::Healthcheck;
+use dray_linux::clock::unix_ms;
 use dray_model::assignment::TaskAssignment;
 use dray_model::health::{Check, Probe};
 use dray_model::ids::InstanceId;

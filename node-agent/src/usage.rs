@@ -2,12 +2,12 @@
 //!
 //! The agent keeps each task's history too, only so that a new leader can have it.
 
-use crate::clock::unix_ms;
 use crate::handle::NodeHandle;
 use crate::instance::{Member, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::{Usage, boot_ms};
+use container_runtime::Usage;
+use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories};

@@ -29,10 +29,10 @@ mod workloads;
 
 use crate::agents::Agents;
 use crate::auth::{nodes_only, users_only};
-use crate::clock::now_ms;
 use crate::cluster::Cluster;
 use crate::transfers::Transfers;
 use audit::PerUser;
+use dray_linux::clock::unix_ms;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Reply, State, apply};
@@ -125,7 +125,7 @@ impl Api {
 /// Writes to a copy of the state, and then reads that copy.
 fn rehearse<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
     let next = state.applied() + 1;
-    let outcome = apply(&mut state, next, &Command::new(now_ms(), op));
+    let outcome = apply(&mut state, next, &Command::new(unix_ms(), op));
     let reply = outcome.result.map_err(error::of_refusal)?;
     Ok(read(&state, reply))
 }

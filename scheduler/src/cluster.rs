@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -189,8 +189,7 @@ impl Cluster {
         knows: Level,
         timing: Timing,
     ) -> Cluster {
-        let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let serial = u64::try_from(started.as_micros()).unwrap_or_default();
+        let serial = dray_linux::clock::unix_us();
         Cluster {
             handle,
             voters: Arc::new(voters),

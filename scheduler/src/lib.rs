@@ -31,7 +31,6 @@
 //! raft        one voter: its log on disk, its thread, its links to the others
 //! vault       encrypts and decrypts the values of secrets
 //! auth        who may call what
-//! clock       the time of day
 //! config      the configuration file
 //! telemetry   the scheduler's own log
 //! ```
@@ -43,7 +42,6 @@ pub mod api;
 pub mod app;
 pub mod auth;
 pub mod bootstrap;
-mod clock;
 pub mod cluster;
 pub mod config;
 pub mod contacts;

@@ -8,9 +8,7 @@ use anyhow::{Context, Result};
 
 /// Replaces the content of a file in one step: who reads it gets the old content or the new, never a part.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
-    let fresh = file.with_extension("new");
-    let written = fs::write(&fresh, content).and_then(|()| fs::rename(&fresh, file));
-    written.with_context(|| format!("write {}", file.display()))
+    dray_linux::file::replace_file(file, content).with_context(|| format!("write {}", file.display()))
 }
 
 /// Removes a file, a link, or a directory with everything in it. A path that doesn't exist is no error.

@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::CallError;
 use crate::object::{self, Kind};
-use crate::output::{self, Format, Out};
+use crate::output::{Format, Out};
 use crate::render;
 use crate::render::status::{has_majority, is_led};
 use clap::Subcommand;

@@ -17,11 +17,12 @@ mod tail;
 
 use crate::connection::Connection;
 use crate::output::Out;
-use crate::output::text::{bytes, now_ms, rfc3339};
+use crate::output::text::{bytes, rfc3339};
 use anyhow::{Context, Result, bail, ensure};
 use archive::Archive;
 use clap::Subcommand;
 use collect::{Collected, Collector};
+use dray_linux::clock::unix_ms;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -94,7 +95,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
 }
 
 async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Out) -> Result<()> {
-    let now = now_ms();
+    let now = unix_ms();
     let to = args.output.clone().unwrap_or_else(|| default_name(now).into());
     let archive = Archive::create(&to, &top(&to)?, now / 1000)?;
     let collected = Collector::new(archive, out).collect(connection, !args.no_logs).await?;

@@ -2,11 +2,10 @@
 
 use super::top::usage::{measured, task_table};
 use crate::client::Client;
-use crate::connections;
 use crate::object::{self, Kind, Object, Target};
-use crate::output::text::now_ms;
 use crate::output::{Out, describe};
-use crate::render;
+use crate::{connections, render};
+use dray_linux::clock::unix_ms;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -41,7 +40,7 @@ pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut
         if i > 0 {
             out.line("")?;
         }
-        out.bytes(render::describe(&object, &parts, now_ms())?.as_bytes())?;
+        out.bytes(render::describe(&object, &parts, unix_ms())?.as_bytes())?;
         out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
         if kind == Kind::Node
             && let Ok(passing) = connections::through(client, name).await

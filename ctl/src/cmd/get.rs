@@ -3,15 +3,15 @@
 mod filter;
 
 use super::cluster::without_majority;
-use super::{now_ms, style};
+use super::style;
 use crate::client::Client;
 use crate::error::{CallError, Usage};
 use crate::object::{self, Kind, Object, Target, known_kinds};
-use crate::output::Encoding;
-use crate::output::{Format, Out, Style, table};
+use crate::output::{Encoding, Format, Out, Style, table};
 use crate::render;
 use crate::render::view;
 use crate::watch::{Change, Watch};
+use dray_linux::clock::unix_ms;
 use filter::Filter;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -242,7 +242,7 @@ impl Columns {
             }
             return Ok(());
         }
-        let style = Style { now_ms: now_ms(), ..self.style };
+        let style = Style { now_ms: unix_ms(), ..self.style };
         let mut cells = render::row(object, style.format == Format::Wide, style.now_ms);
         if removed && let Some(name) = cells.first_mut() {
             name.push_str(" (removed)");

@@ -1,16 +1,15 @@
 //! `rollout`: follows the update of a workload, holds it up, and goes back to an earlier revision.
 
-use super::restart;
-use super::{dry_suffix, request_id, workloads};
+use super::{dry_suffix, request_id, restart, workloads};
 use crate::client::Client;
 use crate::error::CallError;
 use crate::object::{self, Kind, Object, is_job, runs};
 use crate::output::Out;
 use crate::output::table::plain;
-use crate::output::text::{age, now_ms};
-use crate::wait::WaitFlags;
-use crate::wait::{Wanted, until_ready, why_failed};
+use crate::output::text::age;
+use crate::wait::{WaitFlags, Wanted, until_ready, why_failed};
 use clap::Subcommand;
+use dray_linux::clock::unix_ms;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{HoldUpdateRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload};
 use std::process::ExitCode;
@@ -157,7 +156,7 @@ async fn hold(word: &str, paused: bool, client: &Client, out: &mut Out) -> anyho
 }
 
 fn history(workload: &Workload, out: &mut Out) -> anyhow::Result<()> {
-    let now_ms = now_ms();
+    let now_ms = unix_ms();
     if is_job(workload) {
         out.bytes(runs(workload, now_ms).as_bytes())?;
         return Ok(());

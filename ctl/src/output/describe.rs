@@ -2,9 +2,6 @@
 
 use super::table::plain;
 use super::text::{age, rfc3339};
-use super::word::title;
-use super::{Format, Style};
-use crate::render::table;
 
 /// Makes aligned lines `Name:  value`. Lines without a value are left out.
 pub(crate) fn fields(fields: &[(&str, String)]) -> String {

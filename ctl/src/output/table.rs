@@ -1,7 +1,6 @@
 //! Tables as kubectl prints them: no borders, three spaces between columns.
 
 use super::escape::printable;
-use super::{Format, Style};
 use comfy_table::{ContentArrangement, Table, presets};
 use dray_proto::v1 as wire;
 

@@ -1,13 +1,7 @@
 //! Writes times, durations and sizes for people.
 
 use std::fmt::Display;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// Now, in Unix milliseconds.
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The last moment that RFC 3339 can name: the end of the year 9999.
 const LAST_US: u64 = 253_402_300_799_999_999;

@@ -6,7 +6,7 @@ use super::*;
 use crate::object::{Kind, task_status};
 use crate::output::Encoding;
 use crate::output::tests::Written;
-use crate::output::{Format, Style, text, word, yaml};
+use crate::output::{Format, Style};
 use dray_proto::v1 as wire;
 use std::path::Path;
 

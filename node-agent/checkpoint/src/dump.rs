@@ -11,36 +11,36 @@
 //! last case CRIU sees its socket closed, lets go of the container, and leaves the cgroup frozen as it found it.) Thawing
 //! is up to the caller, who knows whether the container may run.
 
+pub use checkpoint_inspect::spec::{DumpSpec, LogLevel};
+
+use crate::runaways;
+use checkpoint_criu::{Criu, QuickBreakpoints, Session, Shares, refusal};
+use checkpoint_fixups::sockets::{self, SocketError};
+use checkpoint_fixups::{terminals, vfork, watches};
+use checkpoint_inspect::spec::GHOST_BYTES;
+use checkpoint_memory::withhold::{self, Carried};
+use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use std::fs::{self, File};
-use std::io;
-use std::mem;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{io, mem};
 
 use nix::fcntl::Flock;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::criu::image::give_own_network;
-use crate::criu::rpc::{CgroupMode, Kind, NetworkLock, Options, Request};
-use crate::criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
-use crate::criu::{Criu, QuickBreakpoints, Session};
-use crate::error::chain;
-use crate::freezer::{Freezer, FreezerError};
-use crate::locks::Looking;
-use crate::loopback::Closed;
-use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
-use crate::runaways;
-use crate::sockets::{self, SocketError};
-use crate::terminals;
-use crate::verify::{Noting, Seizing};
-use crate::vfork;
-use crate::watches;
-use crate::withhold::{self, Carried};
+use checkpoint_criu::image::give_own_network;
+use checkpoint_criu::rpc::{CgroupMode, Kind, NetworkLock, Options, Request};
+use checkpoint_criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
+use checkpoint_fixups::locks::Looking;
+use checkpoint_fixups::loopback::Closed;
+use checkpoint_inspect::manifest::{Manifest, SHARED_PIDS_KEY, StdioPipes, mount_key};
+use checkpoint_inspect::verify::{Noting, Seizing};
+use checkpoint_process::error::chain;
 
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "dump.log";
@@ -49,55 +49,6 @@ const LOG: &str = "dump.log";
 /// disk has to read if the program doesn't (`O_DIRECT`): a database with 50 files stood still for another 30 ms. The size will do,
 /// because the target has the same image, and gets all other files with the task.
 const SETTINGS: (&str, &str) = ("criu.conf", "file-validation filesize\n");
-
-/// How long the freezer may take to stop the container. It usually takes a millisecond.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-
-/// How many bytes a deleted file that is still open may have, for CRIU to carry it in the images.
-pub(crate) const GHOST_BYTES: u32 = 256 << 20;
-
-/// How much CRIU logs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum LogLevel {
-    /// CRIU logs warnings and errors.
-    #[default]
-    Errors,
-    /// CRIU logs everything, which makes it slow. This is for finding out why something failed.
-    Everything,
-}
-
-impl LogLevel {
-    pub(crate) fn number(self) -> i32 {
-        match self {
-            Self::Errors => 2,
-            Self::Everything => 4,
-        }
-    }
-}
-
-/// Which container to dump, and where to put the images.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DumpSpec {
-    /// The process id of the container's init on this machine.
-    pub init: i32,
-    /// The freezer of the container's cgroup.
-    pub freezer: Freezer,
-    /// An empty directory for the images, best on a tmpfs.
-    pub images: PathBuf,
-    /// The directory for CRIU's log.
-    pub logs: PathBuf,
-    /// The mount points that the restore will provide, as paths inside the container.
-    pub mounts: Vec<PathBuf>,
-    /// The inodes of the standard pipes that the shim holds.
-    pub stdio: StdioPipes,
-    /// How much CRIU logs.
-    pub log_level: LogLevel,
-    /// What the container shares with the main container of its task. `None` if it is the main container.
-    pub shares: Option<Shares>,
-    /// Whether checksums of all memory go with the images. The restore then compares them.
-    pub checksums: bool,
-}
 
 /// What happens to a container whose images are complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -241,7 +192,7 @@ fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
 
 /// Repairs a container whose CRIU has been killed: freezes it again, and takes its connections out of repair mode.
 fn heal(freezer: &Freezer) -> Result<(), DumpError> {
-    freezer.freeze(PATIENCE).map_err(DumpError::Freeze)?;
+    freezer.freeze(FREEZE_TIMEOUT).map_err(DumpError::Freeze)?;
     sockets::leave_repair(freezer).map(drop).map_err(DumpError::Heal)
 }
 
@@ -390,7 +341,7 @@ impl<'a> Run<'a> {
         self.loopback.iter_mut().for_each(Closed::open);
         self.phases.dump = self.lap();
         self.phases.withheld = self.withholding.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
-        self.spec.freezer.freeze(PATIENCE).map_err(|error| refusal(&error))?;
+        self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
         if self.spec.shares.is_none() {
             give_own_network(&self.spec.images).map_err(|error| refusal(&error))?;
         }
@@ -419,9 +370,4 @@ impl<'a> Run<'a> {
         let now = Instant::now();
         now.duration_since(mem::replace(&mut self.since, now))
     }
-}
-
-/// An error and its causes as a refusal, which has only text.
-pub(crate) fn refusal(error: &dyn std::error::Error) -> Refused {
-    Refused { reason: chain(error) }
 }

@@ -1,70 +1,37 @@
-//! Checkpoint and restore of containers: CRIU's RPC, and the files that move with a container.
+//! Checkpoint and restore of containers. This crate has the dump and restore sequences, and re-exports the crates in its
+//! subdirectories.
 //!
-//! This crate knows one machine and no cluster. It never decides whether a container may run. After a dump the container is
-//! frozen until the caller says whether to kill it. A restored container waits until the caller lets it run.
+//! It knows one machine and no cluster, and never decides whether a container may run. After a dump, the container stays frozen
+//! until the caller kills or resumes it. A restored container waits until the caller releases it.
 //!
-//! - [`criu`]: the program, and a conversation with it
-//! - [`dirty`]: which memory of a container is there, and which changed
-//! - [`dump()`]: a running container becomes a directory of images; held until its fate is decided
-//! - [`dump_together`]: several containers are dumped in one freeze
-//! - [`restore()`]: a directory of images becomes a container, a child of the caller
-//! - [`guard`]: images get no more than this node grants
-//! - [`inject`]: calls made by another process on our behalf
-//! - [`preflight`]: what would make a dump fail, found beforehand
-//! - [`ranges`], [`pages`]: sets of pages, and a store of their contents on their way
-//! - [`pager`]: gives a restored container its memory from that store, while it already runs
-//! - [`freezer`], [`traced`], [`sockets`]: what keeps a container stopped, who still holds it, and what heals it if CRIU was
-//!   killed
-//! - [`withhold`]: memory that CRIU must not see
-//! - [`verify`]: a restored container is compared with the frozen one, and gets back what CRIU loses
-//! - [`locks`]: file locks, and those that a restore would lose
-//! - [`terminals`]: controlling terminals, which a restore would lose
-//! - [`loopback`]: keeps the connections within a task still while CRIU works
-//! - [`files`]: a directory tree as a stream of checked chunks, and back
+//! | crate | purpose |
+//! | --- | --- |
+//! | [`checkpoint_inspect`] | preflight checks, image validation, verification after a restore |
+//! | [`checkpoint_fixups`] | preserves what CRIU would lose |
+//! | [`checkpoint_memory`] | dirty page tracking, the page store, the pager |
+//! | [`checkpoint_files`] | incremental copies of directory trees |
+//! | [`checkpoint_criu`] | runs CRIU, and speaks its RPC protocol |
+//! | [`checkpoint_process`] | the freezer, ptrace and syscall injection, which all of the above use |
 
-#[cfg(not(target_arch = "x86_64"))]
-compile_error!(
-    "the node agent supports only x86-64: dirty page tracking and syscall injection depend on its ABI"
-);
-
-pub mod bounded;
-mod checksums;
-pub mod criu;
-pub mod dirty;
 pub mod dump;
-mod error;
-pub mod files;
-pub mod freezer;
-pub mod guard;
-pub mod inject;
-pub mod locks;
-pub mod loopback;
-pub mod manifest;
-mod netlink;
-pub mod pager;
-pub mod pages;
-pub mod preflight;
-pub mod ranges;
 pub mod restore;
 mod runaways;
-pub mod sockets;
-mod sys;
-pub mod terminals;
 mod together;
-pub mod traced;
-pub mod verify;
-mod vfork;
-mod vmas;
-pub mod watches;
-pub mod withhold;
 
-pub use checksums::{Checksums, ContentsDiffer};
+pub use checkpoint_criu as criu;
+pub use checkpoint_files as files;
+pub use checkpoint_fixups::{locks, loopback, sockets, terminals, watches};
+pub use checkpoint_inspect::{guard, manifest, preflight, verify};
+pub use checkpoint_memory::{dirty, pager, pages, withhold};
+pub use checkpoint_process::{bounded, freezer, inject, ranges, traced};
+
+pub use checkpoint_process::checksums::{Checksums, ContentsDiffer};
+pub use checkpoint_process::error::chain;
 pub use criu::Criu;
+pub use criu::Shares;
 pub use dirty::{Engine, Tracker, read_pages};
 pub use dump::{DumpHooks, DumpSpec, Fate, Outcome, dump};
-pub use error::chain;
 pub use freezer::Freezer;
-pub use manifest::Shares;
 pub use pages::{SealedStore, Store, StoreError};
 pub use ranges::{PAGE_BYTES, Ranges, Span};
 pub use restore::{MountSource, RestoreSpec, Restored, restore};

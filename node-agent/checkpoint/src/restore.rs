@@ -18,82 +18,35 @@
 
 mod run;
 
+pub use checkpoint_inspect::spec::{Connections, MountSource, RestoreSpec};
+
+use checkpoint_criu::jail::{self, open_alone};
+use checkpoint_criu::{Criu, QuickBreakpoints, Session, Shares};
+use checkpoint_fixups::terminals;
+use checkpoint_inspect::guard::{self, Grant, GuardError, Tightened};
+use checkpoint_inspect::verify::{self, Verify, VerifyError};
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::prctl::set_child_subreaper;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::criu::cow::separate_offsets;
-use crate::criu::image::{ImageError, forget_parent_death};
-use crate::criu::jail::{self, open_alone};
-use crate::criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
-use crate::criu::session::{Answer, Notification, Place, SessionError};
-use crate::criu::{Criu, QuickBreakpoints, Session};
 use crate::dump::LogLevel;
-use crate::guard::{self, Grant, GuardError, Tightened};
-use crate::inject::{InjectError, visit};
-use crate::locks::LockError;
-use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
-use crate::terminals;
-use crate::verify::{self, Verify, VerifyError};
+use checkpoint_criu::cow::separate_offsets;
+use checkpoint_criu::image::{ImageError, forget_parent_death};
+use checkpoint_criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
+use checkpoint_criu::session::{Answer, Notification, Place, SessionError};
+use checkpoint_fixups::locks::LockError;
+use checkpoint_inspect::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
+use checkpoint_process::inject::{InjectError, visit};
 use run::{Checkpoint, Run};
 
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "restore.log";
-
-/// Which images to restore, and what the container gets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreSpec {
-    /// The directory of the images.
-    pub images: PathBuf,
-    /// The directory for CRIU's log.
-    pub logs: PathBuf,
-    /// The mount point that becomes the container's root. It must be mounted like the root of the dumped container, in the
-    /// caller's mount namespace. CRIU sees the directory above it, too.
-    pub root: PathBuf,
-    /// The mounts that the dumped container had from outside.
-    pub mounts: Vec<MountSource>,
-    /// The container's cgroups, one directory for each hierarchy.
-    pub cgroups: Vec<PathBuf>,
-    /// What the container may have. Images that ask for more are refused. `None` believes the images, which is safe only
-    /// for images that have never left this machine.
-    pub grant: Option<Grant>,
-    /// How much CRIU logs.
-    pub log_level: LogLevel,
-    /// What happens to TCP connections that were open.
-    pub connections: Connections,
-    /// How much of the restored container is verified.
-    pub verify: Verify,
-    /// What the container shares with the main container of its task, see [`Prepared::beside`].
-    pub shares: Option<Shares>,
-}
-
-/// What happens to TCP connections that were open when the container was dumped.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Connections {
-    /// The connections go on, because nobody has used them since the dump.
-    #[default]
-    Keep,
-    /// The connections are closed, because their other ends have gone on without the container.
-    Close,
-}
-
-/// A mount that the container gets from outside.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MountSource {
-    /// The mount point inside the container.
-    pub path: PathBuf,
-    /// The mount point on this machine. **It must have the wanted flags already**: CRIU binds it, and doesn't always set
-    /// the flags that the dumped mount had.
-    pub source: PathBuf,
-}
 
 /// The container's ends of new pipes for standard input, output and error. None where the dumped container had no pipe.
 pub type Stdio<'a> = [Option<BorrowedFd<'a>>; 3];

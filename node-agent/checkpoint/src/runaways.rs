@@ -9,11 +9,10 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 
-use crate::criu::Refused;
-use crate::dump::refusal;
-use crate::freezer::Freezer;
-use crate::sys::bpf::{self, Threads, step};
-use crate::vmas::btf::{self, Types};
+use checkpoint_criu::{Refused, refusal};
+use checkpoint_process::freezer::Freezer;
+use checkpoint_process::vmas::btf::{self, Types};
+use dray_linux::bpf::{self, Threads, step};
 
 /// The code segment of 64-bit programs on x86.
 const NATIVE_CODE: u64 = 0x33;
@@ -38,10 +37,10 @@ pub(crate) fn check(freezer: &Freezer) -> Result<(), Refused> {
     for pid in freezer.pids().map_err(|error| refusal(&error))? {
         if let Some(what) = find(program, pid).map_err(|error| refusal(&error))? {
             // A thread that has exited has no registers left, and only looks like one in 32-bit mode.
-            if let Some(blocker) = crate::preflight::zombies::with_threads(&[pid]) {
+            if let Some(blocker) = checkpoint_inspect::preflight::zombies::with_threads(&[pid]) {
                 return Err(Refused::because(blocker.to_string()));
             }
-            let process = crate::preflight::facts::name(pid);
+            let process = checkpoint_inspect::preflight::facts::name(pid);
             return Err(Refused::because(format!("{process} {what}, which CRIU can't save safely")));
         }
     }

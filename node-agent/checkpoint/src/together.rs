@@ -10,11 +10,12 @@ use std::cell::Cell;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, Scope, ScopedJoinHandle};
 
-use crate::criu::{Criu, Refused, SessionError};
-use crate::dump::{DumpError, DumpHooks, DumpSpec, Fate, Outcome, Phases, dump};
-use crate::loopback::Closed;
-use crate::vfork;
-use crate::withhold::Carried;
+use crate::dump::{DumpError, DumpHooks, Fate, Outcome, Phases, dump};
+use checkpoint_criu::{Criu, Refused, SessionError};
+use checkpoint_fixups::loopback::Closed;
+use checkpoint_fixups::vfork;
+use checkpoint_inspect::spec::DumpSpec;
+use checkpoint_memory::withhold::Carried;
 
 /// Dumps several containers as [`dump`] does one. Each hook is called once, for all containers.
 ///

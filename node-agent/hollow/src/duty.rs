@@ -1,5 +1,6 @@
 //! What a hollow node says of what it was told.
 
+use dray_linux::clock::unix_ms;
 use dray_model::Desired;
 use dray_model::assignment::{Assignment, ImageReport, MigrationReport, TaskReport};
 use dray_model::ids::{Epoch, MigrationId, TaskId};
@@ -7,7 +8,6 @@ use dray_model::migration::{Figures, Milestone};
 use dray_model::task::TaskPhase;
 use dray_proto::v1::Report;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// What a session has reported.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Reported {
             if self.tasks.insert(task.task.clone(), now) != Some(now) {
                 let phase =
                     if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped };
-                let report = TaskReport::new(task.task.clone(), task.epoch, phase, now_ms());
+                let report = TaskReport::new(task.task.clone(), task.epoch, phase, unix_ms());
                 reports.push(TaskReport { restarts: task.restarts, ..report });
             }
         }
@@ -71,9 +71,4 @@ impl Reported {
         };
         new.map(refuse).collect()
     }
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

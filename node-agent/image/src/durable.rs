@@ -1,7 +1,7 @@
 //! Files that are either entirely there or not at all, also after a power loss; and locks between processes.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
@@ -49,14 +49,4 @@ fn open_lock(path: &Path) -> io::Result<File> {
 /// Makes a rename, creation or removal in this directory durable.
 pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
-}
-
-/// Replaces a file's content in one step. `temporary` is a directory on the same file system.
-pub(crate) fn replace_file(path: &Path, temporary: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = tempfile::NamedTempFile::new_in(temporary)?;
-    file.write_all(content)?;
-    // The content must be on disk before its name is.
-    file.as_file().sync_all()?;
-    file.persist(path).map_err(|error| error.error)?;
-    path.parent().map_or(Ok(()), sync_directory)
 }

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::durable::{self, Lock, Sharing};
+use crate::durable::{Lock, Sharing};
 use crate::reference::Reference;
 use crate::reserve::Reserve;
 
@@ -143,7 +143,7 @@ impl ImageStore {
         let path = self.references_path();
         serde_json::to_vec_pretty(&references)
             .map_err(io::Error::from)
-            .and_then(|content| durable::replace_file(&path, &self.tmp_dir(), &content))
+            .and_then(|content| dray_linux::file::replace_file_durably(&path, &content))
             .map_err(|cause| io_error("replace", &path, cause))?;
         Ok(result)
     }

@@ -22,7 +22,7 @@ use std::path::Path;
 
 use ipnet::Ipv4Net;
 
-use crate::sys::bpf::{self, Kind, Map};
+use dray_linux::bpf::{self, Kind, Map};
 use program::{Chooser, HOOKS};
 
 /// Most service addresses and most tasks behind them.
@@ -100,8 +100,7 @@ impl Services {
             let chooser =
                 Chooser::new(range, resolver, [&self.maps.services, &self.maps.places, &self.maps.asked]);
             for hook in HOOKS {
-                let program = bpf::load(&chooser.program(hook), hook.number())?;
-                bpf::attach(program.as_fd(), cgroup.as_fd(), hook.number())?;
+                bpf::attach_socket_address_program(cgroup.as_fd(), &chooser.program(hook), hook.number())?;
             }
             Ok(())
         };

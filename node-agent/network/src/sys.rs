@@ -6,7 +6,6 @@
 
 #![expect(unsafe_code, reason = "packet sockets and their options have no safe binding")]
 
-pub(crate) mod bpf;
 pub(crate) mod ping;
 
 use std::io;

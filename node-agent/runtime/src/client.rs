@@ -19,11 +19,11 @@ use std::process::{Command, Stdio};
 use thiserror::Error;
 
 use crate::bundle::{Bundle, InstanceId};
-use crate::files::replace_file;
 use crate::program::{Program, ProgramError};
 use crate::shim::channel;
 use crate::shim::protocol::{Request, RestoreOrder};
 use crate::shim::state::{State, StateError, read_state};
+use dray_linux::file::replace_file;
 
 pub use container::{Attachment, Container, RequestError};
 pub use delete::DeleteError;

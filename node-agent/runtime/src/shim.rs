@@ -21,8 +21,6 @@ mod restore;
 pub(crate) mod state;
 mod timer;
 
-pub use timer::boot_ms;
-
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;

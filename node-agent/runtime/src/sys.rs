@@ -49,27 +49,6 @@ struct CloneArgs {
 
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
-/// Has a BPF program decide on the devices of a cgroup and of all below it, in place of an earlier program (bpf(2)).
-pub(crate) fn attach_device_program(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
-    const PROG_LOAD: libc::c_int = 5;
-    const PROG_ATTACH: libc::c_int = 8;
-    const PROG_TYPE_CGROUP_DEVICE: u64 = 15;
-    const ATTACH_CGROUP_DEVICE: u64 = 6;
-    let bpf = |command: libc::c_int, attributes: &[u64]| {
-        // SAFETY: `attributes` is as long as stated. It points only to `instructions`, with their number, and to a static string.
-        let answer =
-            unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
-        RawFd::try_from(answer).ok().filter(|answer| *answer >= 0).ok_or_else(io::Error::last_os_error)
-    };
-    let (code, licence) = (instructions.as_ptr() as u64, c"".as_ptr() as u64);
-    let loaded =
-        bpf(PROG_LOAD, &[PROG_TYPE_CGROUP_DEVICE | (instructions.len() as u64) << 32, code, licence])?;
-    // SAFETY: the kernel has just made the descriptor, and it is nobody else's.
-    let program = unsafe { OwnedFd::from_raw_fd(loaded) };
-    bpf(PROG_ATTACH, &[widen(cgroup.as_raw_fd()) | widen(program.as_raw_fd()) << 32, ATTACH_CGROUP_DEVICE])
-        .map(drop)
-}
-
 /// Forks with new namespaces. The caller must be single-threaded, as shim and exec processes are.
 pub(crate) fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
     let mut pidfd: RawFd = -1;

@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use container_runtime::{
-    AdoptError, Adopted, Event, InstanceId, LogLimits, Phase, Process, RequestError, boot_ms,
-};
+use container_runtime::{AdoptError, Adopted, Event, InstanceId, LogLimits, Phase, Process, RequestError};
+use dray_linux::clock::boot_ms;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use node::{Node, PATIENCE, eventually, wait_exit};

@@ -18,9 +18,8 @@ use container_checkpoint::restore::Connections;
 use container_checkpoint::{
     Carried, Criu, DumpHooks, DumpSpec, Fate, Freezer, Outcome, SealedStore, Store, dump,
 };
-use container_runtime::{
-    Adopted, Bundle, Container, Event, Events, Hook, Phase, RestoreOrder, State, boot_ms,
-};
+use container_runtime::{Adopted, Bundle, Container, Event, Events, Hook, Phase, RestoreOrder, State};
+use dray_linux::clock::boot_ms;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use node::{Node, PATIENCE, eventually, wait_exit};

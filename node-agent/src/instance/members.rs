@@ -8,7 +8,7 @@ use super::{remove_file, runtime_id};
 use crate::machine::{Machine, private_dir};
 use agent_core::several::{Cause, Finished};
 use anyhow::{Context as _, Result};
-use container_runtime::replace_file_durably;
+use dray_linux::file::replace_file_durably;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Container;
@@ -109,7 +109,7 @@ impl Member {
     pub(crate) fn note_finished(&self, machine: &Machine, finished: &Finished) -> Result<()> {
         let path = file(machine, self, FINISHED_FILE);
         // Not synced: this is written during a freeze, and the task doesn't outlive a loss of power.
-        container_runtime::replace_file(&path, &serde_json::to_vec(finished)?)
+        dray_linux::file::replace_file(&path, &serde_json::to_vec(finished)?)
             .with_context(|| format!("write {}", path.display()))
     }
 

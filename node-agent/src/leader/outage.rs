@@ -4,7 +4,7 @@ use super::Agent;
 use crate::handle::{Message, NodeHandle};
 use crate::machine::Machine;
 use agent_core::fence;
-use container_runtime::boot_ms;
+use dray_linux::clock::boot_ms;
 use dray_proto::connect::Whom;
 use dray_proto::tls::Peer;
 use dray_proto::v1::ContactRequest;

@@ -5,7 +5,6 @@
 //! stream breaks. Each new session reports everything again.
 
 use super::{Agent, News};
-use crate::clock::unix_ms;
 use crate::handle::Message;
 use crate::instance::stored_volumes;
 use crate::machine::Place;
@@ -13,7 +12,7 @@ use crate::usage;
 use agent_core::Reports;
 use agent_core::report::files;
 use anyhow::{Context as _, Result, bail};
-use container_runtime::boot_ms;
+use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::{Assignment, AssignmentDiff, CopyReport, ImageReport, ReplicationOutcome};
 use dray_model::ids::CheckpointName;
 use dray_model::{LogPosition, VolumeDir};

@@ -3,12 +3,12 @@
 
 use super::Life;
 use super::companions::{Run, task_exit};
-use crate::clock::unix_ms;
 use crate::instance::{Member, runtime_id};
 use agent_core::Event;
 use agent_core::backoff::is_stable;
 use anyhow::{Context as _, Result};
 use container_runtime::{Container, Event as ShimEvent, Events, Exit as ShimExit, Phase, RequestError};
+use dray_linux::clock::unix_ms;
 use dray_model::ids::InstanceId;
 use dray_model::task::Exit;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The format of the agent's data directory. A directory of another format is refused before anything in it is touched.
 
 use anyhow::{Context as _, Result, ensure};
-use container_runtime::replace_file_durably;
+use dray_linux::file::replace_file_durably;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;

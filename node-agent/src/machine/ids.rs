@@ -4,7 +4,7 @@
 
 use super::config::Config;
 use anyhow::{Context as _, Result, ensure};
-use container_runtime::replace_file;
+use dray_linux::file::replace_file;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 use std::fs;

@@ -5,7 +5,6 @@
 //! node may run, it is removed or made again.
 
 use super::Parts;
-use crate::clock::unix_ms;
 use crate::handle::Message;
 use crate::instance::{active, cause, find, instance_of, runtime_id};
 use crate::life::{kill_companions, lost, model_exit, recall_pause, see_containers, watch, watch_companions};
@@ -17,6 +16,7 @@ use agent_core::observed::Part;
 use agent_core::{Instance, Observed, Pause, Stage};
 use anyhow::{Context as _, Result};
 use container_runtime::{Adopted, Container, Hook, Phase, State};
+use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Figures, Side};

@@ -12,7 +12,7 @@
 
 use crate::machine::{Place, private_dir};
 use anyhow::{Context, Result};
-use container_runtime::{replace_file, replace_file_durably};
+use dray_linux::file::{replace_file, replace_file_durably};
 use dray_model::LogPosition;
 use dray_model::assignment::Assignment;
 use serde::de::DeserializeOwned;

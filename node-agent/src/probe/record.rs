@@ -5,7 +5,7 @@ use crate::machine::Machine;
 use agent_core::health::{Record, Standing};
 use agent_core::several::worst;
 use anyhow::{Context as _, Result};
-use container_runtime::replace_file;
+use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 use std::time::Duration;

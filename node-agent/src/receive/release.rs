@@ -1,7 +1,6 @@
 //! Lets a restored container run, once this node owns the task.
 
 use super::Target;
-use crate::clock::unix_us;
 use crate::failpoint;
 use crate::instance::{active, find, forget_dump, live, restore_io_limits, trees};
 use crate::life::{self, Packets, model_exit};
@@ -11,6 +10,7 @@ use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::files::sync;
 use container_checkpoint::loopback;
 use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Phase, Process};
+use dray_linux::clock::unix_us;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Side, Step};

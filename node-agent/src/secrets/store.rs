@@ -13,7 +13,8 @@
 use super::Fetched;
 use crate::machine::{is_mount_point, private_dir};
 use anyhow::{Context as _, Result, ensure};
-use container_runtime::{Mount, bind_shared, remove_tree, replace_file};
+use container_runtime::{Mount, bind_shared, remove_tree};
+use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
 use dray_model::secret::{File, Source, fits_variable};
 use dray_model::spec::Container;

@@ -8,7 +8,6 @@
 //! Before the freeze nothing has happened to the container, and whatever fails leaves it as it was. After the freeze
 //! only [`thaw::thaw`] lets the container run again, and only [`super::kill`] ends it. Both follow the log.
 
-use super::carry;
 use super::freeze::{Attempt, Dumped, Dumping, Left, NotDumped};
 use super::memory::Memory;
 use super::precopy::Precopy;
@@ -17,8 +16,7 @@ use super::stream::Stream;
 use super::subject::Subject;
 use super::throttle::{Throttle, lift_throttle};
 use super::trees::Trees;
-use super::{Source, thaw};
-use crate::clock::unix_us;
+use super::{Source, carry, thaw};
 use crate::failpoint;
 use crate::instance::lift_io_limits;
 use crate::transfer::CHUNK_BYTES;
@@ -29,6 +27,7 @@ use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::dirty::{Engine, Tracker};
 use container_checkpoint::preflight::deferred::DeferringPorts;
 use container_checkpoint::verify::Verify;
+use dray_linux::clock::unix_us;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;

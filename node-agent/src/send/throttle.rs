@@ -6,7 +6,8 @@
 use crate::instance::{ContainerName, Member, active, restore_io_limits, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::{Cgroup, CpuQuota, replace_file};
+use container_runtime::{Cgroup, CpuQuota};
+use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,6 @@
 
 use super::subject::Subject;
 use super::volumes::Volumes;
-use crate::clock::unix_us;
 use crate::instance::{log_trees, trees as on_disk};
 use crate::transfer::{Archive, Outbox};
 use agent_core::converge::Files;
@@ -11,6 +10,7 @@ use container_checkpoint::Freezer;
 use container_checkpoint::files::{Reading, Source, State};
 use container_runtime::{Backing, Container};
 use container_volume::Frozen;
+use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use std::convert::Infallible;
 use std::path::Path;

@@ -1,11 +1,11 @@
 //! Takes container images from users, and streams image data in chunks.
 
 use super::{Answers, failed};
-use crate::clock::unix_ms;
 use crate::images::{self, Images};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
 use container_image::{ImageConfig, ImportError, ImportOptions, Imported, Reference};
+use dray_linux::clock::unix_ms;
 use dray_proto::v1::import_image_request::Message;
 use dray_proto::v1::{Image, ImageChunk, ImportImageRequest, ImportImageResponse};
 use std::collections::BTreeSet;

@@ -5,12 +5,12 @@ mod selection;
 
 use super::threads::rationed;
 use super::{Agent, Answers};
-use crate::clock::unix_ms;
 use crate::instance::{Member, cause, log_dir, previous_log_dir, runtime_id};
 use crate::life::model_exit;
 use crate::probe::standing;
 use agent_core::backoff::is_restarted;
 use anyhow::{Context as _, Result};
+use dray_linux::clock::unix_ms;
 use dray_model::ids::{InstanceId, TaskId};
 use dray_proto::v1::{LogPlace, LogsRequest, LogsResponse};
 use files::{Log, Piece};

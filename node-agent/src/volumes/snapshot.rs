@@ -12,12 +12,12 @@
 //! The format (little-endian): any number of rounds (`container_volume`), each after its volume's index as 4 bytes; then
 //! [`END`], and the snapshot's time in Unix milliseconds as 8 bytes.
 
-use crate::clock::unix_ms;
 use crate::instance::{Home, UnlimitedIo, volume_home};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
 use container_image::Reserve;
 use container_volume::{self as volume, Frozen, Source};
+use dray_linux::clock::unix_ms;
 use dray_model::VolumeDir;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;

@@ -3,7 +3,7 @@
 
 use super::error::{missing, of_refusal, relayed};
 use super::{Api, WriteOptions, stream};
-use crate::clock::now_ms;
+use dray_linux::clock::unix_ms;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
 use dray_model::image::{PullPolicy, normalised};
@@ -224,7 +224,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
                 .push(format!("image {reference} would be pulled; a dry run doesn't ask whether it exists"));
             let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
             let op = Op::ImportImage { node: node.clone(), reference, digest, size_bytes: 0 };
-            apply(state, state.applied() + 1, &Command::new(now_ms(), op));
+            apply(state, state.applied() + 1, &Command::new(unix_ms(), op));
         }
     }
     warnings

@@ -6,7 +6,7 @@ use super::stream::{Boxed, joined};
 use super::watch::Watched;
 use super::workloads::labels_of;
 use super::{Api, WriteOptions, gone};
-use crate::clock::now_ms;
+use dray_linux::clock::unix_ms;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::selector::Selector;
 use dray_model::spec::{Container, Labels};
@@ -117,7 +117,7 @@ fn reachable(state: &State, to: &str) -> Result<TaskId, Status> {
         let ready: Vec<&Task> =
             state.tasks_of(&workload.name).filter(|task| task.observed.is_ready()).collect();
         // One after the other, more or less.
-        let turn = usize::try_from(now_ms()).unwrap_or_default().checked_rem(ready.len());
+        let turn = usize::try_from(unix_ms()).unwrap_or_default().checked_rem(ready.len());
         let none = || Status::failed_precondition(format!("no task of {} is ready", workload.name));
         return turn.map(|turn| ready[turn].id.clone()).ok_or_else(none);
     }

@@ -14,7 +14,7 @@ use scheduler_core::replication::VolumeGroup;
 use scheduler_core::{Op, Refusal, State};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tonic::{Code, Request, Response, Status, Streaming};
 use wire::import_volume_request::Message;
 use wire::store_volume_request::Message as Stored;
@@ -125,7 +125,7 @@ impl Volumes for Api {
             with_reason(Code::Unavailable, "NoNode", "no node is ready to take the volume; start an agent")
         })?;
         // Other imports may begin before there is another entry in the log, also through other schedulers.
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since = dray_linux::clock::unix_time();
         let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
         let name = id.map(|id| id.name).unwrap_or_default();
         let start = wire::StoreVolumeStart { task: task.to_string(), name, most_bytes, created_ms, number };

@@ -13,11 +13,13 @@ use super::log::{Log, LogError};
 use super::ring::Ring;
 use super::snapshot_file::Staged;
 use super::transport::{LinkEvent, Outgoing, Transport};
-use crate::clock::now_ms;
+use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
-use scheduler_core::replica::{self, Draft, Effects, Envelope, Fatal, Finished, Founding, NotTaken};
-use scheduler_core::replica::{StartError, StepError, Ticket, Unanswered};
+use scheduler_core::replica::{
+    self, Draft, Effects, Envelope, Fatal, Finished, Founding, NotTaken, StartError, StepError, Ticket,
+    Unanswered,
+};
 use scheduler_core::{Clock, Command, Concerned, Level, Refusal, Replica, Reply, State};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -115,7 +117,7 @@ struct Shared {
 impl Shared {
     fn now_ms(&self, state: &State) -> u64 {
         let run_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.clock.lock().now_ms(now_ms(), run_ms, state.clock_ms())
+        self.clock.lock().now_ms(unix_ms(), run_ms, state.clock_ms())
     }
 }
 

@@ -15,13 +15,13 @@ use crate::cmd::version::VersionView;
 use crate::connection::Connection;
 use crate::error::CallError;
 use crate::object::{self, Kind, Object};
+use crate::output::Out;
 use crate::output::progress::Waiting;
-use crate::output::text::now_ms;
-use crate::output::{Out, describe};
 use crate::render;
 use crate::render::status::StatusView;
 use crate::render::view::ListView;
 use anyhow::{Context, Result};
+use dray_linux::clock::unix_ms;
 use dray_local::Cluster;
 use dray_proto::v1::StatusResponse;
 use serde::Serialize;
@@ -188,7 +188,7 @@ impl<'a> Collector<'a> {
             too_many += left_out;
             for object in chosen {
                 let name = format!("describe/{}-{}.txt", kind.word(), file_name(&object.name()));
-                texts.push((name, render::describe(object, &self.parts_of(object), now_ms())?));
+                texts.push((name, render::describe(object, &self.parts_of(object), unix_ms())?));
             }
         }
         self.parts.described = texts.len();

@@ -9,8 +9,9 @@ use super::snapshots::{BackupGroup, Retention, Snapshot, choose};
 use crate::client::Client;
 use crate::error::Usage;
 use crate::output::Out;
-use crate::output::text::{bytes, now_ms};
+use crate::output::text::bytes;
 use anyhow::{Context, bail, ensure};
+use dray_linux::clock::unix_ms;
 use std::io::ErrorKind;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
@@ -126,7 +127,7 @@ async fn save_due(
     let (snapshots, every) = (list_snapshots(&args.repo).await?, args.every.unwrap_or_default());
     let mut next = every;
     for group in &groups {
-        let due_in = group.due_in(&snapshots, every, now_ms());
+        let due_in = group.due_in(&snapshots, every, unix_ms());
         if !due_in.is_zero() {
             next = next.min(due_in);
             continue;
@@ -184,7 +185,7 @@ async fn receive_unchanged(
 async fn forget_expired(group: &BackupGroup, args: &Backup) -> anyhow::Result<()> {
     let snapshots = list_snapshots(&args.repo).await?;
     let expired =
-        group.expired(&snapshots, Retention { last: args.keep, within: args.keep_within }, now_ms());
+        group.expired(&snapshots, Retention { last: args.keep, within: args.keep_within }, unix_ms());
     if expired.is_empty() {
         return Ok(());
     }
@@ -198,7 +199,7 @@ pub(super) async fn restore(args: &Restore, client: &Client, out: &mut Out) -> a
         bail!("open the repository {}: {why}", without_password(&args.repo));
     }
     let snapshots = list_snapshots(&args.repo).await?;
-    let snapshot = choose(&args.name, args.snapshot.as_deref(), &snapshots, now_ms())?;
+    let snapshot = choose(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms())?;
     out.line(format_args!("restoring backup {}", snapshot.describe()))?;
     let file = snapshot.paths.first().context("the backup has no file")?;
     let mut child =

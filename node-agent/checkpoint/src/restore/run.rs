@@ -8,17 +8,16 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
-use super::{RestoreError, RestorePhases, RestoreSpec, Restored};
-use crate::criu::QuickMoves;
-use crate::criu::join::Joining;
-use crate::criu::session::{Answer, Event, Notification, Refused, SessionError};
-use crate::dump::{PATIENCE, refusal};
-use crate::freezer::Freezer;
-use crate::guard::Tightened;
-use crate::locks::{self, HeldLock};
-use crate::manifest::Shares;
-use crate::terminals;
-use crate::verify::{Expected, Reading, VerifyError};
+use super::{RestoreError, RestorePhases, Restored};
+use checkpoint_criu::join::Joining;
+use checkpoint_criu::session::{Answer, Event, Notification, Refused, SessionError};
+use checkpoint_criu::{QuickMoves, Shares, refusal};
+use checkpoint_fixups::locks::{self, HeldLock};
+use checkpoint_fixups::terminals;
+use checkpoint_inspect::guard::Tightened;
+use checkpoint_inspect::spec::RestoreSpec;
+use checkpoint_inspect::verify::{Expected, Reading, VerifyError};
+use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
 
 /// What is known of the images before CRIU reads them.
 pub(super) struct Checkpoint {
@@ -166,7 +165,7 @@ impl<'a> Run<'a> {
     }
 
     fn freeze(&self) -> Answer {
-        self.freezer()?.freeze(PATIENCE).map_err(|error| refusal(&error))
+        self.freezer()?.freeze(FREEZE_TIMEOUT).map_err(|error| refusal(&error))
     }
 
     fn verify(&mut self) -> Answer {

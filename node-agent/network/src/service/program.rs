@@ -15,7 +15,7 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 
 use super::number;
-use crate::sys::bpf::Map;
+use dray_linux::bpf::Map;
 
 /// Where Docker's resolver answers. Many configurations name this address.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

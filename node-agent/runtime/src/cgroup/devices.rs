@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::{Cgroup, CgroupError, Controller, Version};
 use crate::devices::NODES;
-use crate::sys::attach_device_program;
+use dray_linux::bpf::attach_device_program;
 
 // Operations of BPF (RFC 9669).
 const LOAD_WORD: u64 = 0x61;

@@ -161,7 +161,7 @@ impl Container {
         self.request(&Request::PutAside)
     }
 
-    /// Lets the container run until `until_ms` by [`crate::boot_ms`]. The shim freezes it then, unless it has got
+    /// Lets the container run until `until_ms` by [`dray_linux::clock::boot_ms`]. The shim freezes it then, unless it has got
     /// another lease. With `None` the container may run for ever.
     ///
     /// The lease is a moment and no length of time, because a caller or a shim that is slow must not make it longer.

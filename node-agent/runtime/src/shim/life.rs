@@ -1,5 +1,6 @@
 //! The container's own events: its exit, and the freezing that lease and agent ask for.
 
+use dray_linux::clock::unix_ms;
 use std::os::fd::AsFd;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -55,7 +56,7 @@ impl Shim {
         }
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
         let node_oom = oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
-        let exit = Exit { code, signal, oom, node_oom, finished_at_ms: now_ms(), error };
+        let exit = Exit { code, signal, oom, node_oom, finished_at_ms: unix_ms(), error };
         self.state.phase = Phase::Exited;
         self.state.held = None;
         self.state.filling = false;
@@ -180,10 +181,4 @@ pub(crate) fn exit_of(status: &WaitIdStatus) -> (i32, Option<i32>) {
         (None, Some(signal)) => (128 + signal, Some(signal)),
         (None, None) => (255, None),
     }
-}
-
-/// Milliseconds since 1970.
-pub(super) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

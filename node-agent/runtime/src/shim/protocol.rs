@@ -53,7 +53,7 @@ pub(crate) enum Request {
     PutAside,
     /// Let the container run until a moment, and freeze it then. A moment that is past freezes it at once.
     Lease {
-        /// The moment by [`crate::boot_ms`]. `None` is for ever.
+        /// The moment by [`dray_linux::clock::boot_ms`]. `None` is for ever.
         until_ms: Option<u64>,
     },
     /// Restore the container from its checkpoint, with the memory whose descriptors come along. The shim answers at

@@ -5,15 +5,14 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::channel::Channel;
 use super::create::{CreateError, create, prepare_cgroup};
-use super::life::now_ms;
 use super::log::Log;
 use super::output::{ContainerEnds, Output, pipe_inode};
 use super::protocol::{Event, Refusal, Reply, Request};
 use super::state::{Phase, ProcessId};
-use super::timer::boot_ms;
 use super::{Shim, complain};
 use crate::sys::{send_signal, trim_heap};
 use container_checkpoint::chain;
+use dray_linux::clock::{boot_ms, unix_ms};
 
 impl Shim {
     /// Reads one request and answers it; a subscriber is kept.
@@ -98,7 +97,7 @@ impl Shim {
 
     fn create(&mut self) -> Result<(), Refusal> {
         self.require("create", Phase::Empty)?;
-        self.state.created_at_ms = Some(now_ms());
+        self.state.created_at_ms = Some(unix_ms());
         let made = self.try_create();
         if let Err(refusal) = &made {
             let code = match refusal {
@@ -168,7 +167,7 @@ impl Shim {
         match gate.open() {
             Ok(()) => {
                 self.state.phase = Phase::Running;
-                self.state.started_at_ms = Some(now_ms());
+                self.state.started_at_ms = Some(unix_ms());
                 self.record();
                 Ok(())
             }

@@ -5,17 +5,16 @@
 //!
 //! Nothing of the container runs before the agent has answered the hook [`Hook::PostRestore`] with yes.
 
-use std::fs;
-use std::io;
+use container_checkpoint::{Criu, MountSource, RestoreSpec, chain};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
+use std::{fs, io};
 
 use container_checkpoint::criu::{Answer, Event as CriuEvent, Notification, Refused};
 use container_checkpoint::restore::{Prepared, die_with_parent, prepare};
 use container_checkpoint::verify::has_contents;
-use container_checkpoint::{Criu, MountSource, RestoreSpec};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::CWD;
 use rustix::mount::{
@@ -25,7 +24,6 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use thiserror::Error;
 
 use super::create::prepare_cgroup;
-use super::life::now_ms;
 use super::output::{ContainerEnds, Output};
 use super::protocol::{Event, Refusal, RestoreOrder};
 use super::requests::refused;
@@ -35,7 +33,7 @@ use crate::client::Process;
 use crate::namespaces::ensure_own_mounts;
 use crate::rootfs::{self, Steps, What};
 use crate::sys::trim_heap;
-use container_checkpoint::chain;
+use dray_linux::clock::unix_ms;
 
 /// A restore that waits for its checkpoint.
 #[derive(Debug)]
@@ -58,7 +56,7 @@ impl Shim {
     /// Makes ready for a checkpoint.
     pub(super) fn prepare(&mut self, order: &RestoreOrder) -> Result<(), Refusal> {
         self.require("prepare", Phase::Empty)?;
-        self.state.created_at_ms = Some(now_ms());
+        self.state.created_at_ms = Some(unix_ms());
         check_searchable(&self.run_dir).map_err(refused)?;
         ensure_own_mounts().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
@@ -210,7 +208,7 @@ impl Shim {
         self.state.init = ProcessId::of(pid).or(self.state.init);
         self.init = Some(pidfd);
         self.state.phase = Phase::Running;
-        self.state.started_at_ms = Some(now_ms());
+        self.state.started_at_ms = Some(unix_ms());
         self.record();
         self.tell(&Event::Restored { pid });
         // What restoring it took isn't needed any more.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::bundle::InstanceId;
-use crate::files::replace_file;
+use dray_linux::file::replace_file;
 
 /// The name of the file with a container's record.
 pub const STATE_FILE: &str = "state.json";

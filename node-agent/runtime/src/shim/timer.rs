@@ -12,14 +12,6 @@ use rustix::time::{
     timerfd_create, timerfd_settime,
 };
 
-/// The time by which leases end: milliseconds since the machine was started, its sleep included (`CLOCK_BOOTTIME`).
-/// This clock never jumps.
-#[must_use]
-pub fn boot_ms() -> u64 {
-    let now = clock_gettime(ClockId::Boottime);
-    u64::try_from(now.tv_sec * 1000 + now.tv_nsec / 1_000_000).unwrap_or_default()
-}
-
 /// Readable once its time has come, until it is set again.
 #[derive(Debug)]
 pub(super) struct Timer {
@@ -44,7 +36,7 @@ impl Timer {
         self.arm(duration, TimerfdTimerFlags::empty())
     }
 
-    /// Sets the time by [`boot_ms`], or `None` for never. A time that is past has come.
+    /// Sets the time by [`dray_linux::clock::boot_ms`], or `None` for never. A time that is past has come.
     pub(super) fn set_until(&self, boot_ms: Option<u64>) -> io::Result<()> {
         self.arm(boot_ms.map(Duration::from_millis), TimerfdTimerFlags::ABSTIME)
     }

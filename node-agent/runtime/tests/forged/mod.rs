@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use container_checkpoint::guard::wire::{self, Message};
+use container_checkpoint::criu::wire::{self, Message};
 use container_runtime::{Bundle, Event, Hook};
 use nix::sys::stat::stat;
 

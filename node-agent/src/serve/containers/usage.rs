@@ -4,7 +4,8 @@ use crate::machine::Machine;
 use crate::serve::chosen::Chosen;
 use crate::serve::{Agent, failed};
 use anyhow::Result;
-use container_runtime::{ProcessFacts, boot_ms};
+use container_runtime::ProcessFacts;
+use dray_linux::clock::boot_ms;
 use dray_proto::v1::{ContainerProcess, ContainerRef, ContainerStats, StatsResponse, TopResponse};
 use tonic::Status;
 

@@ -2,7 +2,6 @@
 //!
 //! The image gets nothing of the task's manifest. So no variable gets into it, whether it holds a secret or not.
 
-use crate::clock::unix_ms;
 use crate::images;
 use crate::machine::Machine;
 use crate::serve::chosen::Chosen;
@@ -10,6 +9,7 @@ use crate::serve::{Agent, failed};
 use anyhow::{Context as _, Result};
 use container_archive::{Change, Written};
 use container_image::{Commit, Imported, Reference};
+use dray_linux::clock::unix_ms;
 use dray_proto::v1::file_change::Kind;
 use dray_proto::v1::{CommitRequest, ContainerRef, FileChange, Image};
 use std::fs::File;

@@ -1,0 +1,107 @@
+//! Keeps CRIU from giving a child its parent's mapping of another part of the same file.
+//!
+//! To restore copy-on-write sharing, CRIU lets a child inherit a private mapping from its parent if address, length and file are
+//! equal (`check_cow_vmas` in CRIU's `mem.c`). It ignores the offset. The child then reads the wrong part of the file.
+//!
+//! CRIU compares the files by a 64-bit id, and uses only its lower 32 bits to open them. So mappings that differ only in their
+//! offsets get different upper halves here. Verification compares the offsets, in case a later CRIU behaves otherwise.
+
+use crate::wire::{self, IMAGE_BYTES_MAX, Malformed, Message};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use crate::image::{ImageError, MAGIC_BYTES};
+
+// The fields and flags of CRIU's `mm.proto` and `vma.proto`.
+const MAPPINGS: u32 = 14;
+const START: u32 = 1;
+const END: u32 = 2;
+const OFFSET: u32 = 3;
+const FILE_ID: u32 = 4;
+const STATUS: u32 = 7;
+const IS_PRIVATE_FILE: u64 = 1 << 6;
+
+/// Start, end and file id of a mapping.
+type Place = [u64; 3];
+
+/// The offsets that the processes have mapped at each place.
+type Offsets = BTreeMap<Place, BTreeSet<u64>>;
+
+/// For each place that is mapped at several offsets: the number of each offset.
+type Ranks = BTreeMap<(Place, u64), u64>;
+
+/// Changes the images so that CRIU shares no mapping between processes that have it at different offsets. Safe to repeat.
+pub fn separate_offsets(images: &Path) -> Result<(), ImageError> {
+    let paths = memory_images(images).map_err(|cause| ImageError::Io { path: images.to_owned(), cause })?;
+    if paths.len() < 2 {
+        return Ok(());
+    }
+    let io = |path: &Path, cause| ImageError::Io { path: path.to_owned(), cause };
+    let strange =
+        |path: &Path| ImageError::Strange { path: path.to_owned(), reason: "it has a broken mapping" };
+    let read = |path: &Path| read_bounded(path).map_err(|cause| io(path, cause));
+    let mut offsets = Offsets::new();
+    for path in &paths {
+        collect(&read(path)?, &mut offsets).map_err(|_| strange(path))?;
+    }
+    let conflicts = offsets.into_iter().filter(|(_, all)| all.len() > 1);
+    let ranks: Ranks = conflicts
+        .flat_map(|(place, all)| all.into_iter().map(move |offset| (place, offset)).zip(0..))
+        .collect();
+    for path in paths.iter().filter(|_| !ranks.is_empty()) {
+        let image = separated(&read(path)?, &ranks).map_err(|_| strange(path))?;
+        fs::write(path, image).map_err(|cause| io(path, cause))?;
+    }
+    Ok(())
+}
+
+fn memory_images(images: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(images)?.collect::<io::Result<Vec<_>>>()?;
+    let of_memory = entries.iter().filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"mm-"));
+    Ok(of_memory.map(fs::DirEntry::path).collect())
+}
+
+/// Image validation limits only the images of real processes, and a source may send others.
+fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+    if fs::metadata(path)?.len() >= IMAGE_BYTES_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    fs::read(path)
+}
+
+fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), Malformed> {
+    for mapping in entry(image)?.messages(MAPPINGS) {
+        if let Some((place, offset)) = of_private_file(&mapping?)? {
+            offsets.entry(place).or_default().insert(offset);
+        }
+    }
+    Ok(())
+}
+
+fn separated(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, Malformed> {
+    let (mut memory, mut mappings) = (entry(image)?, Vec::new());
+    for mapping in memory.messages(MAPPINGS) {
+        let mut mapping = mapping?;
+        if let Some((place @ [_, _, file], offset)) = of_private_file(&mapping)?
+            && let Some(rank) = ranks.get(&(place, offset))
+        {
+            mapping.set_long(FILE_ID, rank << 32 | file);
+        }
+        mappings.push(mapping.encode());
+    }
+    memory.set_bytes(MAPPINGS, mappings);
+    Ok([&image[..MAGIC_BYTES], &wire::body(&[memory])].concat())
+}
+
+fn entry(image: &[u8]) -> Result<Message<'_>, Malformed> {
+    wire::entries(image.get(MAGIC_BYTES..).unwrap_or_default()).next().ok_or(Malformed::Damaged)?
+}
+
+fn of_private_file(mapping: &Message<'_>) -> Result<Option<(Place, u64)>, Malformed> {
+    if mapping.long(STATUS)? & IS_PRIVATE_FILE == 0 {
+        return Ok(None);
+    }
+    let file = mapping.long(FILE_ID)? & u64::from(u32::MAX);
+    Ok(Some(([mapping.long(START)?, mapping.long(END)?, file], mapping.long(OFFSET)?)))
+}

@@ -1,0 +1,70 @@
+//! Lets CRIU open the namespaces of a first process that was restored and isn't "dumpable".
+//!
+//! A process that changes its user without an exec stops being dumpable (prctl(2)). To open its `/proc/PID/ns/*` then takes
+//! `CAP_SYS_PTRACE` in the user namespace of its last exec (ptrace(2), "Ptrace access mode checking"). A restored process is a
+//! fork of CRIU, so that namespace is the node's. But during a dump, a child of CRIU enters the container's user namespace,
+//! and opens these files from there. The kernel refuses, and CRIU says "One or more namespaces doesn't belong to the target
+//! user namespace".
+//!
+//! So CRIU inherits open descriptors of the namespaces. In CRIU's own mount namespace, `/proc/PID/ns` is covered by a
+//! directory of links to these descriptors. The container isn't touched: its process stays as protected as it was.
+
+use serde::{Deserialize, Serialize};
+use std::ffi::CString;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use crate::Place;
+use crate::sys::ChildMount;
+
+impl Place {
+    /// Lets CRIU open the namespaces of `init` from any user namespace. If that takes links, they are made in `dir`.
+    pub fn show_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
+        let namespaces = PathBuf::from(format!("/proc/{init}/ns"));
+        // The files of a process that isn't dumpable belong to the root of that user namespace (proc_pid(5)). If the
+        // process has ended, CRIU will say so.
+        if !namespaces.metadata().is_ok_and(|found| found.uid() == 0) {
+            return Ok(());
+        }
+        if dir.exists() {
+            fs::remove_dir_all(dir)?;
+        }
+        fs::create_dir(dir)?;
+        fs::set_permissions(dir, Permissions::from_mode(0o755))?;
+        for entry in fs::read_dir(&namespaces)? {
+            let entry = entry?;
+            let namespace = File::open(entry.path())?;
+            // The link is relative, because CRIU also follows it from the container's mount namespace.
+            symlink(format!("../../self/fd/{}", namespace.as_raw_fd()), dir.join(entry.file_name()))?;
+            self.inherit.push(namespace.into());
+        }
+        let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
+        self.mounts.push(ChildMount { source: text(dir)?, target: text(&namespaces)?, kind: None });
+        Ok(())
+    }
+}
+
+/// What a container shares with the main container of its task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Shares {
+    /// The network, and the user namespace that owns the network.
+    Network,
+    /// The network, the user namespace and the pid namespace.
+    Processes,
+}
+
+impl Shares {
+    /// The shared namespaces, as `CLONE_NEW*` flags.
+    #[must_use]
+    pub fn namespaces(self) -> i32 {
+        let always = libc::CLONE_NEWUSER | libc::CLONE_NEWNET;
+        match self {
+            Self::Network => always,
+            Self::Processes => always | libc::CLONE_NEWPID,
+        }
+    }
+}

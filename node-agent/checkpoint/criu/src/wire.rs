@@ -1,0 +1,217 @@
+//! Reads and writes the protobuf messages in CRIU's images, field by field.
+//!
+//! The guard must see the same values as CRIU. Libraries differ in what they make of a field that comes twice, of a number that is
+//! too large, or of a text with a NUL byte. So this reader refuses all of these. Unlike prost's messages, it keeps the fields that
+//! it doesn't know, so that an image can be changed.
+
+use std::borrow::Cow;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
+use thiserror::Error;
+
+/// The size of the largest image that the guard reads.
+pub const IMAGE_BYTES_MAX: u64 = 256 << 20;
+
+/// How many fields one message may have. A field takes more room in memory than in an image.
+const FIELDS_MAX: usize = 1 << 20;
+
+/// What is wrong with a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum Malformed {
+    /// The bytes are no message.
+    #[error("a message is damaged or too long")]
+    Damaged,
+    /// The field with this number isn't as expected.
+    #[error("field {0} of a message is missing, comes twice, or has a value that it can't have")]
+    Field(u32),
+}
+
+/// A message: its fields with their numbers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Message<'a>(Vec<(u32, Value<'a>)>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Value<'a> {
+    Number(u64),
+    Bytes(Cow<'a, [u8]>),
+}
+
+/// The entries of an image. `body` begins behind the magic numbers.
+pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, Malformed>> {
+    std::iter::from_fn(move || {
+        let rest = Some(std::mem::take(&mut body)).filter(|rest| !rest.is_empty())?;
+        let parts = rest.split_first_chunk();
+        let parts =
+            parts.and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
+        let Some((entry, rest)) = parts else { return Some(Err(Malformed::Damaged)) };
+        body = rest;
+        Some(Message::parse(entry))
+    })
+}
+
+/// What follows the magic numbers in an image with these entries.
+#[must_use]
+pub fn body(entries: &[Message<'_>]) -> Vec<u8> {
+    let mut body = Vec::new();
+    for entry in entries.iter().map(Message::encode) {
+        body.extend(u32::try_from(entry.len()).unwrap_or(u32::MAX).to_le_bytes());
+        body.extend(entry);
+    }
+    body
+}
+
+impl<'a> Message<'a> {
+    fn parse(mut rest: &'a [u8]) -> Result<Self, Malformed> {
+        let mut fields = Vec::new();
+        while !rest.is_empty() && fields.len() < FIELDS_MAX {
+            fields.push(take_field(&mut rest).ok_or(Malformed::Damaged)?);
+        }
+        if rest.is_empty() { Ok(Self(fields)) } else { Err(Malformed::Damaged) }
+    }
+
+    /// The message as bytes.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (field, value) in &self.0 {
+            let (wire, number, bytes) = match value {
+                Value::Number(number) => (WireType::Varint, *number, &[][..]),
+                Value::Bytes(bytes) => (WireType::LengthDelimited, bytes.len() as u64, &bytes[..]),
+            };
+            encode_key(*field, wire, &mut out);
+            encode_varint(number, &mut out);
+            out.extend_from_slice(bytes);
+        }
+        out
+    }
+
+    /// Replaces all values of a field by these numbers.
+    pub fn set_numbers(&mut self, field: u32, numbers: impl IntoIterator<Item = u32>) {
+        self.set(field, numbers.into_iter().map(|number| Value::Number(number.into())));
+    }
+
+    /// Replaces all values of a field by one number of 64 bits.
+    pub fn set_long(&mut self, field: u32, number: u64) {
+        self.set(field, std::iter::once(Value::Number(number)));
+    }
+
+    /// Replaces all values of a field by these texts or encoded messages.
+    pub fn set_bytes(&mut self, field: u32, all: impl IntoIterator<Item = impl Into<Vec<u8>>>) {
+        self.set(field, all.into_iter().map(|bytes| Value::Bytes(Cow::Owned(bytes.into()))));
+    }
+
+    /// The messages in a repeated field.
+    pub fn messages(&self, field: u32) -> impl Iterator<Item = Result<Message<'_>, Malformed>> {
+        self.values(field).map(move |value| Message::parse(value.bytes().ok_or(Malformed::Field(field))?))
+    }
+
+    /// The path in a field that must be there.
+    ///
+    /// # Errors
+    /// When the field is missing, comes twice, or is no text.
+    pub fn path(&self, field: u32) -> Result<&Path, Malformed> {
+        let text = self.bytes(field)?;
+        if text.contains(&0) { Err(Malformed::Field(field)) } else { Ok(Path::new(OsStr::from_bytes(text))) }
+    }
+
+    pub fn has(&self, field: u32) -> bool {
+        self.values(field).next().is_some()
+    }
+
+    /// The message in a field that must be there.
+    pub fn message(&self, field: u32) -> Result<Message<'_>, Malformed> {
+        Message::parse(self.bytes(field)?)
+    }
+
+    /// The bytes of a field that must be there.
+    pub fn bytes(&self, field: u32) -> Result<&[u8], Malformed> {
+        self.only(field)?.and_then(Value::bytes).ok_or(Malformed::Field(field))
+    }
+
+    /// A number of 32 bits. A missing field is zero, as it is for CRIU.
+    pub fn number(&self, field: u32) -> Result<u32, Malformed> {
+        u32::try_from(self.long(field)?).map_err(|_| Malformed::Field(field))
+    }
+
+    /// A number of 64 bits. A missing field is zero, as it is for CRIU.
+    pub fn long(&self, field: u32) -> Result<u64, Malformed> {
+        self.only(field)?.map_or(Some(0), Value::number).ok_or(Malformed::Field(field))
+    }
+
+    /// The numbers of 32 bits in a repeated field.
+    pub fn numbers(&self, field: u32) -> Result<Vec<u32>, Malformed> {
+        let numbers = self.values(field).map(|value| u32::try_from(value.number()?).ok());
+        numbers.collect::<Option<_>>().ok_or(Malformed::Field(field))
+    }
+
+    fn only(&self, field: u32) -> Result<Option<&Value<'a>>, Malformed> {
+        let mut values = self.values(field);
+        let first = values.next();
+        if values.next().is_none() { Ok(first) } else { Err(Malformed::Field(field)) }
+    }
+
+    fn values(&self, field: u32) -> impl Iterator<Item = &Value<'a>> {
+        self.0.iter().filter(move |(number, _)| *number == field).map(|(_, value)| value)
+    }
+
+    fn set(&mut self, field: u32, values: impl Iterator<Item = Value<'a>>) {
+        self.0.retain(|(number, _)| *number != field);
+        self.0.extend(values.map(|value| (field, value)));
+    }
+}
+
+impl Value<'_> {
+    fn number(&self) -> Option<u64> {
+        if let Self::Number(number) = self { Some(*number) } else { None }
+    }
+
+    fn bytes(&self) -> Option<&[u8]> {
+        if let Self::Bytes(bytes) = self { Some(bytes) } else { None }
+    }
+}
+
+fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
+    let (field, wire) = decode_key(rest).ok()?;
+    let number = decode_varint(rest).ok()?;
+    let value = match wire {
+        WireType::Varint => Value::Number(number),
+        WireType::LengthDelimited => Value::Bytes(rest.split_off(..usize::try_from(number).ok()?)?.into()),
+        // No message that the guard reads has such fields.
+        WireType::SixtyFourBit | WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => {
+            return None;
+        }
+    };
+    Some((field, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn what_two_readers_could_understand_differently_is_refused() {
+        let read = |bytes| Message::parse(bytes).unwrap();
+        assert_eq!(read(b"\x08\x07").number(1), Ok(7));
+        assert!(read(b"\x08\x07\x08\x00").number(1).is_err(), "twice");
+        assert!(read(b"\x0a\x00\x0a\x00").message(1).is_err(), "in two parts");
+        assert!(read(b"\x08\x87\x80\x80\x80\x10").number(1).is_err(), "33 bits");
+        assert!(read(b"\x0a\x01\x07").numbers(1).is_err(), "packed");
+        assert!(read(b"\x0a\x03/\0a").path(1).is_err(), "ends early for C");
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_read_can_be_written(bytes in proptest::collection::vec(0_u8..20, 0..8)) {
+            entries(&bytes).for_each(drop);
+            if let Ok(message) = Message::parse(&bytes) {
+                let written = body(std::slice::from_ref(&message));
+                prop_assert_eq!(entries(&written).collect::<Vec<_>>(), [Ok(message)]);
+            }
+        }
+    }
+}

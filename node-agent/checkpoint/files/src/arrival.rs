@@ -1,0 +1,301 @@
+//! One round at the target: performs its records, each of which is checked first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{AtFlags, FallocateFlags, fallocate, fstat, ftruncate, linkat, unlinkat};
+use rustix::io::{Errno, pwrite};
+
+use crate::Summary;
+use crate::blocks::Blocks;
+use crate::make::{create, describe, make, reopen, set_times};
+use crate::record::{BLOCK_BYTES, Block, End, Entry, Hole, Kind, Record, Remove, checked};
+use crate::root::{Root, parent};
+use crate::scan::path_of;
+use crate::target::{ApplyError, disorder};
+use crate::tree::Tree;
+
+/// `st_blocks` counts these (stat(2)).
+const STAT_BLOCK_BYTES: u64 = 512;
+
+/// A round under way. Whatever it does it notes in `tree` as well.
+pub(super) struct Arrival<'a> {
+    root: &'a Root,
+    tree: &'a mut Tree,
+    /// The directory used last: most entries are beside the one before.
+    parent: Option<(Vec<u8>, OwnedFd)>,
+    open: Option<OpenFile>,
+    /// Times are set at the end: each child changes them.
+    directories: BTreeMap<Vec<u8>, Entry>,
+    /// What all files may occupy.
+    most_bytes: u64,
+    summary: Summary,
+}
+
+/// A file whose content is still coming.
+struct OpenFile {
+    fd: OwnedFd,
+    entry: Entry,
+    blocks: Blocks,
+    /// Where the last piece ended.
+    end: u64,
+    /// Blocks below this number have been mentioned: what they held before doesn't count any more.
+    mentioned: u64,
+    /// What was written to it in this round.
+    written_bytes: u64,
+}
+
+impl<'a> Arrival<'a> {
+    pub(super) fn new(root: &'a Root, tree: &'a mut Tree, most_bytes: u64) -> Self {
+        let (directories, summary) = (BTreeMap::new(), Summary::default());
+        Self { root, tree, parent: None, open: None, directories, most_bytes, summary }
+    }
+
+    pub(super) fn summary(self) -> Summary {
+        self.summary
+    }
+
+    /// Performs one record; the last says what the tree must be by now.
+    pub(super) fn record(&mut self, record: Record<'_>) -> Result<Option<End>, ApplyError> {
+        match record {
+            Record::Start(_) => return disorder("a second beginning"),
+            Record::Remove(remove) => self.remove(&remove)?,
+            Record::Entry(entry) => self.entry(entry)?,
+            Record::Block(block) => self.block(&block)?,
+            Record::Hole(hole) => self.hole(hole)?,
+            Record::End(end) => {
+                self.finish()?;
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
+
+    fn remove(&mut self, remove: &Remove) -> Result<(), ApplyError> {
+        self.close_file()?;
+        let (_, name) = checked(&remove.path)?;
+        let Some((kind, _)) = self.tree.remove(&remove.path) else {
+            return disorder("a name that isn't there is removed");
+        };
+        let directory = kind == Kind::Directory;
+        let flags = if directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        let parent = self.parent(&remove.path)?;
+        unlinkat(parent, name, flags).map_err(|cause| failed("remove", &remove.path, cause))?;
+        if directory {
+            self.directories.remove(&remove.path);
+            self.parent = None;
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, entry: Entry) -> Result<(), ApplyError> {
+        self.close_file()?;
+        self.summary.entries += 1;
+        check(&entry)?;
+        if entry.path.is_empty() {
+            return self.root_entry(entry);
+        }
+        checked(&entry.path)?;
+        let there = self.tree.node(&entry.path).map(|(_, node)| node.may_become(&entry));
+        match (there, entry.kind()) {
+            (Some(false), _) => disorder("a name means something else, and was not removed"),
+            (_, Kind::Unknown) => disorder("an entry of unknown kind"),
+            (Some(true), Kind::HardLink) => disorder("a link is made where something is"),
+            (Some(true), Kind::File) => self.reopen(entry),
+            (Some(true), _) => self.describe(entry),
+            (None, _) if !self.tree.has_room(&entry.path) => Err(ApplyError::TooMany),
+            (None, Kind::HardLink) => self.link(&entry),
+            (None, Kind::File) => self.create(entry),
+            (None, _) => {
+                let (parent, name) = self.place(&entry.path)?;
+                make(parent, name, &entry)?;
+                self.describe(entry)
+            }
+        }
+    }
+
+    fn root_entry(&mut self, entry: Entry) -> Result<(), ApplyError> {
+        if entry.kind() != Kind::Directory {
+            return disorder("the root is not a directory");
+        }
+        self.describe(entry)
+    }
+
+    /// Gives its description to what has no content. A directory gets its times at the end.
+    fn describe(&mut self, entry: Entry) -> Result<(), ApplyError> {
+        let (parent, name) = self.place(&entry.path)?;
+        describe(parent, name, &entry)?;
+        if entry.kind() == Kind::Directory {
+            let times = Entry { attributes: Vec::new(), ..entry.clone() };
+            self.directories.insert(entry.path.clone(), times);
+        } else {
+            set_times(parent, name, &entry)?;
+        }
+        self.tree.put(&entry, Blocks::default());
+        Ok(())
+    }
+
+    fn link(&mut self, entry: &Entry) -> Result<(), ApplyError> {
+        let (_, other) = checked(&entry.target)?;
+        let Some((id, node)) = self.tree.node(&entry.target) else {
+            return disorder("a link to a name that isn't there");
+        };
+        if node.kind == Kind::Directory {
+            return disorder("a link to a directory");
+        }
+        let directory = self.root.directory(&path_of(parent(&entry.target)));
+        let directory = directory.map_err(|cause| failed("enter", parent(&entry.target), cause))?;
+        let (parent, name) = self.place(&entry.path)?;
+        // Without AT_SYMLINK_FOLLOW: another name of a symlink, not of what it points to.
+        linkat(&directory, other, parent, name, AtFlags::empty())
+            .map_err(|cause| failed("link", &entry.path, cause))?;
+        self.tree.name(&entry.path, id);
+        Ok(())
+    }
+
+    fn create(&mut self, entry: Entry) -> Result<(), ApplyError> {
+        let Some(blocks) = Blocks::of_length(entry.block_bytes) else {
+            return disorder("a file in blocks of a length that can't be");
+        };
+        let (parent, name) = self.place(&entry.path)?;
+        let fd = create(parent, name, &entry)?;
+        self.open(fd, entry, blocks)
+    }
+
+    fn reopen(&mut self, entry: Entry) -> Result<(), ApplyError> {
+        let (parent, name) = self.place(&entry.path)?;
+        let fd = reopen(parent, name, &entry)?;
+        let blocks = self.tree.take_blocks(&entry.path).unwrap_or_default();
+        if blocks.length() != entry.block_bytes {
+            return disorder("a file's blocks have another length than before");
+        }
+        self.open(fd, entry, blocks)
+    }
+
+    fn open(&mut self, fd: OwnedFd, entry: Entry, mut blocks: Blocks) -> Result<(), ApplyError> {
+        ftruncate(&fd, entry.size).map_err(|cause| failed("set the size of", &entry.path, cause))?;
+        blocks.truncate(entry.size);
+        self.open = Some(OpenFile { fd, entry, blocks, end: 0, mentioned: 0, written_bytes: 0 });
+        Ok(())
+    }
+
+    fn block(&mut self, block: &Block<'_>) -> Result<(), ApplyError> {
+        let Some(file) = &mut self.open else { return disorder("content without a file") };
+        if block.data.len() > BLOCK_BYTES {
+            return disorder("content in too large a piece");
+        }
+        file.advance(block.offset, block.data.len() as u64)?;
+        file.written_bytes += block.data.len() as u64;
+        // What is overwritten counts twice, until the file is measured.
+        if self.tree.stored_bytes().saturating_add(file.written_bytes) > self.most_bytes {
+            return Err(ApplyError::TooMuch { most_bytes: self.most_bytes });
+        }
+        file.write(block).map_err(|cause| failed("write", &file.entry.path, cause))?;
+        self.summary.data_bytes += block.data.len() as u64;
+        Ok(())
+    }
+
+    fn hole(&mut self, hole: Hole) -> Result<(), ApplyError> {
+        let Some(file) = &mut self.open else { return disorder("content without a file") };
+        file.advance(hole.offset, hole.length)?;
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        // Whole blocks, also at the file's end: the kernel keeps a page of which only a part is to go.
+        let end = file.blocks.range(file.mentioned - 1).end;
+        let length = if file.end == file.entry.size { end - hole.offset } else { hole.length };
+        fallocate(&file.fd, flags, hole.offset, length)
+            .map_err(|cause| failed("make a hole in", &file.entry.path, cause))
+    }
+
+    /// The content of the open file, if there is one, has come.
+    fn close_file(&mut self) -> Result<(), ApplyError> {
+        let Some(OpenFile { fd, entry, blocks, .. }) = self.open.take() else { return Ok(()) };
+        let (parent, name) = self.place(&entry.path)?;
+        describe(parent, name, &entry)?;
+        set_times(parent, name, &entry)?;
+        let stat = fstat(&fd).map_err(|cause| failed("measure", &entry.path, cause))?;
+        let id = self.tree.put(&entry, blocks);
+        self.tree.measure(id, u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES);
+        Ok(())
+    }
+
+    fn finish(&mut self) -> Result<(), ApplyError> {
+        self.close_file()?;
+        if self.tree.node(b"").is_none() {
+            return disorder("it has no root");
+        }
+        for (path, entry) in std::mem::take(&mut self.directories) {
+            let (parent, name) = self.place(&path)?;
+            set_times(parent, name, &entry)?;
+        }
+        Ok(())
+    }
+
+    /// The directory that a name is in, and its last component.
+    fn place<'p>(&mut self, path: &'p [u8]) -> Result<(&OwnedFd, &'p OsStr), ApplyError> {
+        let name = if path.is_empty() { OsStr::new(".") } else { checked(path)?.1 };
+        Ok((self.parent(path)?, name))
+    }
+
+    fn parent(&mut self, path: &[u8]) -> Result<&OwnedFd, ApplyError> {
+        let directory = parent(path);
+        if self.parent.as_ref().is_none_or(|(path, _)| path != directory) {
+            let opened = self.root.directory(&path_of(directory));
+            let opened = opened.map_err(|cause| failed("enter", directory, cause))?;
+            self.parent = Some((directory.to_vec(), opened));
+        }
+        Ok(self.parent.as_ref().map_or(self.root.fd(), |(_, fd)| fd))
+    }
+}
+
+impl OpenFile {
+    /// Goes on to the next piece. What is known of the blocks that it is the first to mention is forgotten.
+    fn advance(&mut self, offset: u64, length: u64) -> Result<(), ApplyError> {
+        let end = offset.checked_add(length).filter(|end| *end <= self.entry.size);
+        let Some(end) = end else { return disorder("content beyond its file's end") };
+        if offset < self.end || length == 0 {
+            return disorder("content out of order");
+        }
+        let mentioned = self.blocks.number(end - 1) + 1;
+        self.blocks.clear(self.mentioned.max(self.blocks.number(offset))..mentioned);
+        (self.end, self.mentioned) = (end, mentioned);
+        Ok(())
+    }
+
+    fn write(&mut self, block: &Block<'_>) -> Result<(), Errno> {
+        let (mut data, mut at) = (block.data, block.offset);
+        while !data.is_empty() {
+            let written = pwrite(&self.fd, data, at)?;
+            data = &data[written..];
+            at += written as u64;
+        }
+        let (mut data, mut at) = (block.data, block.offset);
+        while !data.is_empty() {
+            let room = self.blocks.range(self.blocks.number(at)).end - at;
+            let (piece, rest) = data.split_at(data.len().min(usize::try_from(room).unwrap_or(usize::MAX)));
+            self.blocks.add(at, piece);
+            data = rest;
+            at += piece.len() as u64;
+        }
+        Ok(())
+    }
+}
+
+/// What must hold for an entry of any kind.
+fn check(entry: &Entry) -> Result<(), ApplyError> {
+    let mut names = BTreeSet::new();
+    if !entry.attributes.iter().all(|attribute| names.insert(&attribute.name)) {
+        return disorder("an attribute twice");
+    }
+    if entry.mtime_nanoseconds >= 1_000_000_000 || entry.mode > 0o7777 {
+        return disorder("a mode or time that can't be");
+    }
+    if entry.uid == u32::MAX || entry.gid == u32::MAX {
+        return disorder("an owner that can't be");
+    }
+    Ok(())
+}
+
+pub(super) fn failed(what: &'static str, path: &[u8], cause: Errno) -> ApplyError {
+    ApplyError::Make { what, path: path_of(path), cause }
+}

@@ -1,0 +1,48 @@
+//! Reads a whole tree for `verify: contents`. Nothing that the rounds remember is used, and no file time is trusted.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
+
+use crate::root::{Root, joined, names};
+use crate::scan::{path_of, size};
+use checkpoint_process::checksums::Checksums;
+
+/// The checksums of a tree that nobody writes to. Owners are left out: a checkpoint may be restored with other ids.
+pub(super) fn of_tree(root: &Root, prefix: &str) -> io::Result<Checksums> {
+    let (mut sums, mut pending) = (Checksums::default(), vec![Vec::new()]);
+    while let Some(parent) = pending.pop() {
+        let directory = root.directory(&path_of(&parent))?;
+        for name in names(&directory)? {
+            let name = name?;
+            let name = OsStr::from_bytes(name.as_bytes());
+            let path = joined(&parent, name);
+            let label = format!("{prefix}/{}", path.escape_ascii());
+            let kind = add_entry(&directory, name, &label, &mut sums)
+                .map_err(|cause| io::Error::new(cause.kind(), format!("read {label}: {cause}")))?;
+            pending.extend((kind == FileType::Directory).then_some(path));
+        }
+    }
+    Ok(sums)
+}
+
+fn add_entry(directory: &OwnedFd, name: &OsStr, label: &str, sums: &mut Checksums) -> io::Result<FileType> {
+    let stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let (kind, mode) = (FileType::from_raw_mode(stat.st_mode), stat.st_mode);
+    if kind == FileType::RegularFile {
+        sums.describe(label, format!("mode {mode:o} and {} bytes", size(&stat)))?;
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
+        let file = File::from(openat(directory, name, flags, Mode::empty())?);
+        sums.add_file(label, &file, 0..size(&stat), 0)?;
+    } else if kind == FileType::Symlink {
+        let target = readlinkat(directory, name, Vec::new())?;
+        sums.describe(label, format!("a link to {}", target.as_bytes().escape_ascii()))?;
+    } else {
+        sums.describe(label, format!("mode {mode:o}"))?;
+    }
+    Ok(kind)
+}

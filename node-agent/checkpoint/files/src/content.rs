@@ -1,0 +1,236 @@
+//! What of a file's content has changed: reads it all, sends the blocks whose checksums are others.
+
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::{Errno, pread};
+
+use crate::blocks::{Blocks, checksum};
+use crate::frame::FrameError;
+use crate::record::{BLOCK_BYTES, Block, Hole, Record};
+
+/// How much is read at a time. A whole number of blocks, so that no piece of a block is cut in two.
+const WINDOW: u64 = BLOCK_BYTES as u64;
+
+/// How reading ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// All of it has been compared.
+    Whole,
+    /// It became shorter, or there was no more time: the rest stays as it was.
+    Cut {
+        /// How long the rest is.
+        left_bytes: u64,
+    },
+}
+
+/// Content can't be compared.
+pub(super) enum ContentError {
+    Read(Errno),
+    Send(FrameError),
+}
+
+impl From<Errno> for ContentError {
+    fn from(cause: Errno) -> Self {
+        Self::Read(cause)
+    }
+}
+
+impl From<FrameError> for ContentError {
+    fn from(cause: FrameError) -> Self {
+        Self::Send(cause)
+    }
+}
+
+/// Takes the records of one file.
+pub(super) type Emit<'a> = dyn FnMut(&Record<'_>) -> Result<(), FrameError> + 'a;
+
+/// A file that is compared with what the target has of it.
+pub(super) struct Content<'a> {
+    pub(super) file: &'a OwnedFd,
+    pub(super) size: u64,
+    /// What the target has; what it then has, as far as was sent.
+    pub(super) blocks: &'a mut Blocks,
+    /// Room for one window.
+    pub(super) buffer: &'a mut Vec<u8>,
+    /// Asked before each window.
+    pub(super) goes_on: &'a dyn Fn() -> bool,
+}
+
+impl Content<'_> {
+    /// Sends what has changed.
+    pub(super) fn send(&mut self, emit: &mut Emit<'_>) -> Result<Ending, ContentError> {
+        self.blocks.truncate(self.size);
+        let ending = self.compare(emit);
+        if matches!(ending, Ok(Ending::Cut { .. }) | Err(ContentError::Read(_))) {
+            // The target may have less of the last block now than its checksum is of.
+            let last = self.size - self.size % u64::from(self.blocks.length());
+            self.vacate(last..self.size, emit)?;
+        }
+        ending
+    }
+
+    fn compare(&mut self, emit: &mut Emit<'_>) -> Result<Ending, ContentError> {
+        let mut at = 0;
+        while at < self.size {
+            if !(self.goes_on)() {
+                return Ok(Ending::Cut { left_bytes: self.size - at });
+            }
+            let data = self.next_data(at)?;
+            let window = if data == self.size { data } else { data - data % WINDOW };
+            self.vacate(at..window, emit)?;
+            if window == self.size {
+                break;
+            }
+            let end = self.size.min(window + WINDOW);
+            let Some(pieces) = self.read(window..end, data)? else {
+                return Ok(Ending::Cut { left_bytes: self.size - window });
+            };
+            self.window(window..end, &pieces, emit)?;
+            at = end;
+        }
+        Ok(Ending::Whole)
+    }
+
+    /// Where data begins, at or after an offset; the end if there is none.
+    fn next_data(&self, at: u64) -> Result<u64, Errno> {
+        match seek(self.file, SeekFrom::Data(at)) {
+            Ok(begin) => Ok(begin.min(self.size)),
+            Err(Errno::NXIO) => Ok(self.size),
+            Err(cause) => Err(cause),
+        }
+    }
+
+    /// A range of whole windows is all hole.
+    fn vacate(&mut self, range: Range<u64>, emit: &mut Emit<'_>) -> Result<(), FrameError> {
+        let length = u64::from(self.blocks.length());
+        let numbers = range.start.div_ceil(length)..range.end.div_ceil(length);
+        let Some(held) = self.blocks.clear(numbers) else { return Ok(()) };
+        let hole = Hole { offset: held.start, length: held.end.min(self.size) - held.start };
+        emit(&Record::Hole(hole))
+    }
+
+    /// Reads what isn't a hole in a window, of which the first data is known; nothing if the file ends before.
+    fn read(&mut self, window: Range<u64>, data: u64) -> Result<Option<Vec<Range<u64>>>, Errno> {
+        let mut pieces = Vec::new();
+        let mut begin = data;
+        self.buffer.resize(BLOCK_BYTES, 0);
+        while begin < window.end {
+            let end = match seek(self.file, SeekFrom::Hole(begin)) {
+                Ok(end) => end.min(window.end),
+                Err(Errno::NXIO) => return Ok(None),
+                Err(cause) => return Err(cause),
+            };
+            let mut at = begin;
+            while at < end {
+                let room = index(at - window.start)..index(end - window.start);
+                match pread(self.file, &mut self.buffer[room], at)? {
+                    0 => return Ok(None),
+                    got => at += got as u64,
+                }
+            }
+            add_piece(&mut pieces, begin..end);
+            begin = if end < window.end { self.next_data(end)? } else { end };
+        }
+        Ok(Some(pieces))
+    }
+
+    /// Compares the blocks of a window, and sends the changed ones.
+    fn window(
+        &mut self,
+        window: Range<u64>,
+        pieces: &[Range<u64>],
+        emit: &mut Emit<'_>,
+    ) -> Result<(), FrameError> {
+        let bytes = |piece: &Range<u64>| index(piece.start - window.start)..index(piece.end - window.start);
+        let mut runs = Runs::default();
+        for number in self.blocks.number(window.start)..=self.blocks.number(window.end - 1) {
+            let block = clipped(&self.blocks.range(number), &window);
+            let pieces = pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
+            let pieces: Vec<_> = pieces.collect();
+            let sums = pieces.iter().map(|piece| checksum(piece.start, &self.buffer[bytes(piece)]));
+            let sum = sums.reduce(u64::wrapping_add);
+            let had = self.blocks.get(number);
+            if sum != had {
+                runs.block(&block, &pieces, had.is_some());
+                self.blocks.set(number, sum);
+            }
+        }
+        runs.0.iter().try_for_each(|run| match run {
+            (Run::Data, range) => {
+                emit(&Record::Block(Block { offset: range.start, data: &self.buffer[bytes(range)] }))
+            }
+            (Run::Hole, range) => {
+                emit(&Record::Hole(Hole { offset: range.start, length: range.end - range.start }))
+            }
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Run {
+    Data,
+    Hole,
+}
+
+/// What is to be sent of one window: neighbours in one go.
+#[derive(Debug, Default)]
+struct Runs(Vec<(Run, Range<u64>)>);
+
+impl Runs {
+    /// All pieces of a block. Between them are holes, which must be made if there was something.
+    fn block(&mut self, block: &Range<u64>, pieces: &[Range<u64>], had: bool) {
+        let mut at = block.start;
+        for piece in pieces {
+            if had {
+                self.add(Run::Hole, at..piece.start);
+            }
+            self.add(Run::Data, piece.clone());
+            at = piece.end;
+        }
+        if had {
+            self.add(Run::Hole, at..block.end);
+        }
+    }
+
+    fn add(&mut self, run: Run, range: Range<u64>) {
+        match self.0.last_mut() {
+            _ if range.is_empty() => {}
+            Some((last, before)) if *last == run && before.end == range.start => before.end = range.end,
+            Some(_) | None => self.0.push((run, range)),
+        }
+    }
+}
+
+/// Adds what isn't a hole. What touches the piece before it is part of that: the target gets them in one go, with one checksum.
+/// So it is when the hole between them was filled meanwhile, or is room that was allocated and that our reading cached.
+fn add_piece(pieces: &mut Vec<Range<u64>>, piece: Range<u64>) {
+    match pieces.last_mut() {
+        Some(last) if last.end == piece.start => last.end = piece.end,
+        Some(_) | None => pieces.push(piece),
+    }
+}
+
+fn clipped(range: &Range<u64>, to: &Range<u64>) -> Range<u64> {
+    range.start.max(to.start)..range.end.min(to.end)
+}
+
+/// An offset within a window as an index.
+fn index(offset: u64) -> usize {
+    usize::try_from(offset).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_that_touch_are_one() {
+        let mut pieces = Vec::new();
+        for piece in [0..4096, 4096..4096, 4096..8192, 12_288..16_384] {
+            add_piece(&mut pieces, piece);
+        }
+        assert_eq!(pieces, [0..8192, 12_288..16_384]);
+    }
+}

@@ -1,0 +1,298 @@
+//! What the target's directory holds: names, what is behind them, and one digest of it all.
+//!
+//! The source keeps one, too: it is how it knows what to send. Both change theirs by the same calls, record by record,
+//! and compare digests at the end of each round. The digest is a sum over names and nodes, so a round costs what it
+//! changes and not what there is.
+
+use std::collections::{BTreeMap, HashMap};
+
+use prost::Message;
+use ring::digest::{Context, SHA256};
+
+use crate::blocks::Blocks;
+use crate::record::{Entry, Kind};
+
+/// How many names a tree may have: about 300 bytes of memory go with each.
+pub(super) const NAMES_MAX: usize = 8 << 20;
+
+/// How long their paths may be together. While it looks at a tree the source has some of them several times.
+pub(super) const PATHS_BYTES_MAX: usize = 256 << 20;
+
+/// How many names there are, and how long their paths are together.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Load {
+    names: usize,
+    path_bytes: usize,
+}
+
+impl Load {
+    /// Whether there may be a name more.
+    pub(super) fn has_room(self, path: &[u8]) -> bool {
+        self.names < NAMES_MAX && self.path_bytes + path.len() <= PATHS_BYTES_MAX
+    }
+
+    pub(super) fn add(&mut self, path: &[u8]) {
+        self.names += 1;
+        self.path_bytes += path.len();
+    }
+
+    fn remove(&mut self, path: &[u8]) {
+        self.names -= 1;
+        self.path_bytes -= path.len();
+    }
+}
+
+/// A file or directory, whatever its names. Counted from 0 as they are made, so equal on both sides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct NodeId(u64);
+
+/// What is behind one or more names.
+#[derive(Debug, Clone)]
+pub(super) struct Node {
+    pub(super) kind: Kind,
+    /// Digest of what can only be made new: a symlink's text, a device's number.
+    fixed: u128,
+    names: u32,
+    /// Digest of all that describes it, without its names.
+    described: u128,
+    pub(super) blocks: Blocks,
+    /// The target's: what its content occupies.
+    stored_bytes: u64,
+}
+
+/// A name.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Name {
+    pub(super) node: NodeId,
+    /// The source's: when it last saw it.
+    pub(super) seen: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tree {
+    names: BTreeMap<Vec<u8>, Name>,
+    load: Load,
+    nodes: HashMap<NodeId, Node>,
+    made: u64,
+    sum: u128,
+    /// What all files occupy together.
+    stored_bytes: u64,
+}
+
+impl Tree {
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.stored_bytes
+    }
+
+    /// Notes what a file occupies now.
+    pub(super) fn measure(&mut self, id: NodeId, bytes: u64) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            let before = std::mem::replace(&mut node.stored_bytes, bytes);
+            self.stored_bytes = self.stored_bytes - before + bytes;
+        }
+    }
+
+    pub(super) fn has_room(&self, path: &[u8]) -> bool {
+        self.load.has_room(path)
+    }
+
+    pub(super) fn node(&self, path: &[u8]) -> Option<(NodeId, &Node)> {
+        let id = self.names.get(path)?.node;
+        Some((id, self.nodes.get(&id)?))
+    }
+
+    /// Notes that the source saw a name.
+    pub(super) fn see(&mut self, path: &[u8], when: u32) {
+        if let Some(name) = self.names.get_mut(path) {
+            name.seen = when;
+        }
+    }
+
+    /// The names that were not seen then.
+    pub(super) fn unseen(&self, when: u32) -> impl Iterator<Item = &Vec<u8>> {
+        self.names.iter().filter(move |(_, name)| name.seen != when).map(|(path, _)| path)
+    }
+
+    /// Makes or describes what an entry says. The content of a file is given as it will be.
+    pub(super) fn put(&mut self, entry: &Entry, blocks: Blocks) -> NodeId {
+        let id = match self.names.get(&entry.path) {
+            Some(name) => name.node,
+            None => self.make(entry),
+        };
+        if let Some(node) = self.nodes.get_mut(&id) {
+            self.sum = self.sum.wrapping_sub(node_digest(id, node));
+            node.described = described(entry);
+            node.blocks = blocks;
+            self.sum = self.sum.wrapping_add(node_digest(id, node));
+        }
+        id
+    }
+
+    fn make(&mut self, entry: &Entry) -> NodeId {
+        let id = NodeId(self.made);
+        self.made += 1;
+        let (kind, fixed) = (entry.kind(), fixed(entry));
+        let node = Node { kind, fixed, names: 0, described: 0, blocks: Blocks::default(), stored_bytes: 0 };
+        self.sum = self.sum.wrapping_add(node_digest(id, &node));
+        self.nodes.insert(id, node);
+        self.name(&entry.path, id);
+        id
+    }
+
+    /// Gives a node another name.
+    pub(super) fn name(&mut self, path: &[u8], id: NodeId) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.names += 1;
+            self.sum = self.sum.wrapping_add(name_digest(path, id));
+            self.names.insert(path.to_vec(), Name { node: id, seen: 0 });
+            self.load.add(path);
+        }
+    }
+
+    /// Takes a name away, and says what it meant. What has no name left is forgotten; its id comes back.
+    pub(super) fn remove(&mut self, path: &[u8]) -> Option<(Kind, Option<NodeId>)> {
+        let id = self.names.remove(path)?.node;
+        self.load.remove(path);
+        self.sum = self.sum.wrapping_sub(name_digest(path, id));
+        let node = self.nodes.get_mut(&id)?;
+        node.names -= 1;
+        let kind = node.kind;
+        if node.names > 0 {
+            return Some((kind, None));
+        }
+        self.sum = self.sum.wrapping_sub(node_digest(id, node));
+        self.stored_bytes -= node.stored_bytes;
+        self.nodes.remove(&id);
+        Some((kind, Some(id)))
+    }
+
+    /// What a file holds.
+    pub(super) fn blocks(&self, id: NodeId) -> Option<&Blocks> {
+        self.nodes.get(&id).map(|node| &node.blocks)
+    }
+
+    /// Whether an entry says nothing new of a node.
+    pub(super) fn is_described(&self, id: NodeId, entry: &Entry) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.described == described(entry))
+    }
+
+    /// Takes a file's content out, for it to be changed and put back.
+    pub(super) fn take_blocks(&mut self, path: &[u8]) -> Option<Blocks> {
+        let id = self.names.get(path)?.node;
+        let node = self.nodes.get_mut(&id)?;
+        self.sum = self.sum.wrapping_sub(node_digest(id, node));
+        let blocks = std::mem::take(&mut node.blocks);
+        self.sum = self.sum.wrapping_add(node_digest(id, node));
+        Some(blocks)
+    }
+
+    /// The digest of the whole tree.
+    pub(super) fn digest(&self) -> Vec<u8> {
+        [self.sum.to_le_bytes(), u128::from(self.made).to_le_bytes()].concat()
+    }
+}
+
+impl Node {
+    /// Whether an entry can describe this node; else it must be made anew.
+    pub(super) fn may_become(&self, entry: &Entry) -> bool {
+        self.kind == entry.kind() && self.fixed == fixed(entry)
+    }
+}
+
+fn described(entry: &Entry) -> u128 {
+    let nameless = Entry { path: Vec::new(), ..entry.clone() };
+    digest([&nameless.encode_to_vec()])
+}
+
+fn fixed(entry: &Entry) -> u128 {
+    let numbers = [entry.major.to_le_bytes(), entry.minor.to_le_bytes()].concat();
+    if entry.target.is_empty() && entry.major == 0 && entry.minor == 0 {
+        return 0;
+    }
+    digest([&numbers, &entry.target])
+}
+
+fn node_digest(id: NodeId, node: &Node) -> u128 {
+    let kind = i32::from(node.kind).to_le_bytes();
+    digest([&id.0.to_le_bytes(), kind.as_slice(), &node.described.to_le_bytes(), &node.blocks.bytes()])
+}
+
+fn name_digest(path: &[u8], id: NodeId) -> u128 {
+    digest([&id.0.to_le_bytes(), path])
+}
+
+fn digest<const N: usize>(parts: [&[u8]; N]) -> u128 {
+    let mut hasher = Context::new(&SHA256);
+    parts.iter().for_each(|part| hasher.update(part));
+    hasher.finish().as_ref()[..16].iter().fold(0, |sum, byte| sum << 8 | u128::from(*byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(path: &str, mode: u32) -> Entry {
+        Entry { path: path.into(), kind: Kind::File as i32, mode, ..Entry::default() }
+    }
+
+    #[test]
+    fn equal_histories_have_equal_digests() {
+        let grown = |steps: &[(&str, u32)]| {
+            let mut tree = Tree::default();
+            for (path, mode) in steps {
+                tree.put(&file(path, *mode), Blocks::of_size(0));
+            }
+            tree.digest()
+        };
+        assert_eq!(grown(&[("a", 1), ("b", 1)]), grown(&[("a", 2), ("b", 1), ("a", 1)]));
+        assert_ne!(grown(&[("a", 1), ("b", 1)]), grown(&[("a", 1), ("b", 2)]));
+        assert_ne!(grown(&[("a", 1)]), grown(&[("b", 1)]));
+    }
+
+    #[test]
+    fn two_names_of_one_file_are_not_two_files() {
+        let mut linked = Tree::default();
+        let id = linked.put(&file("a", 1), Blocks::of_size(0));
+        linked.name(b"b", id);
+        let mut apart = Tree::default();
+        apart.put(&file("a", 1), Blocks::of_size(0));
+        apart.put(&file("b", 1), Blocks::of_size(0));
+        assert_ne!(linked.digest(), apart.digest());
+        assert_eq!(linked.remove(b"a"), Some((Kind::File, None)));
+        assert_eq!(linked.remove(b"b"), Some((Kind::File, Some(id))));
+        assert_eq!(linked.remove(b"b"), None);
+        assert_eq!(linked.sum, 0);
+    }
+
+    #[test]
+    fn long_paths_leave_room_for_fewer_names() {
+        let path = [b'x'; 4096];
+        let mut load = Load::default();
+        let fit = std::iter::repeat_n(&path, NAMES_MAX).take_while(|path| {
+            let fits = load.has_room(path.as_slice());
+            load.add(path.as_slice());
+            fits
+        });
+        assert_eq!(fit.count(), PATHS_BYTES_MAX / path.len());
+    }
+
+    #[test]
+    fn what_is_removed_leaves_room() {
+        let mut tree = Tree::default();
+        tree.put(&file("a", 1), Blocks::of_size(0));
+        tree.put(&file("a", 2), Blocks::of_size(0));
+        tree.remove(b"a");
+        assert_eq!((tree.load.names, tree.load.path_bytes), (0, 0));
+    }
+
+    #[test]
+    fn content_counts() {
+        let mut tree = Tree::default();
+        tree.put(&file("a", 1), Blocks::of_size(0));
+        let empty = tree.digest();
+        let mut blocks = tree.take_blocks(b"a").unwrap();
+        blocks.add(0, b"x");
+        tree.put(&file("a", 1), blocks);
+        assert_ne!(tree.digest(), empty);
+    }
+}

@@ -1,0 +1,156 @@
+//! What the kernel says of one lock.
+
+use std::fmt;
+
+use rustix::fs::makedev;
+use serde::{Deserialize, Serialize};
+
+/// A file lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Lock {
+    /// How it was taken.
+    pub kind: Kind,
+    /// What its holder may do.
+    pub access: Access,
+    /// The first byte that is locked.
+    pub start: u64,
+    /// The last one; none: all that follow.
+    pub last: Option<u64>,
+}
+
+/// How a lock was taken, and thereby to whom it belongs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// By `F_SETLK`: it belongs to a process.
+    Posix,
+    /// By `F_OFD_SETLK`: it belongs to an open file, which several processes may share.
+    OpenFile,
+    /// By flock(2): it belongs to an open file, too, and is always of the whole.
+    Flock,
+    /// By `F_SETLEASE`: its holder is told when somebody else opens the file.
+    Lease,
+}
+
+/// What the holder of a lock may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Access {
+    /// Read, as others may.
+    Read,
+    /// Write, and nobody else may do anything.
+    Write,
+}
+
+/// A line of `/proc/locks`, or of what `/proc/PID/fdinfo/FD` says of locks (proc_locks(5), proc_pid_fdinfo(5)).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entry {
+    /// The process that took it; -1 for [`Kind::OpenFile`], 0 for one that this process can't see.
+    pub holder: i32,
+    /// The file's device and inode.
+    pub file: (u64, u64),
+    pub lock: Lock,
+}
+
+impl Entry {
+    /// Parses `1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF`. A lock that is waited for has an arrow, and isn't held. A lease that is
+    /// being taken away isn't either: its holder will give it up.
+    pub fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [_number, kind, state, access, holder, file, start, last] = fields.as_slice() else {
+            return None;
+        };
+        let kind = match (*kind, *state) {
+            ("POSIX", _) => Kind::Posix,
+            ("OFDLCK", _) => Kind::OpenFile,
+            ("FLOCK", _) => Kind::Flock,
+            ("LEASE", "ACTIVE") => Kind::Lease,
+            _ => return None,
+        };
+        let access = match *access {
+            "READ" => Access::Read,
+            "WRITE" => Access::Write,
+            _ => return None,
+        };
+        let lock = Lock { kind, access, start: start.parse().ok()?, last: last.parse().ok() };
+        Some(Self { holder: holder.parse().ok()?, file: device_and_inode(file)?, lock })
+    }
+
+    /// The locks in the text that the kernel has for a descriptor.
+    pub fn of_descriptor(info: &str) -> impl Iterator<Item = Self> {
+        info.lines().filter_map(|line| Self::parse(line.strip_prefix("lock:")?))
+    }
+}
+
+/// Parses `fe:00:26`: the device's two numbers in hexadecimal, and the inode.
+fn device_and_inode(file: &str) -> Option<(u64, u64)> {
+    let mut numbers = file.split(':');
+    let mut hex = || u32::from_str_radix(numbers.next()?, 16).ok();
+    let device = makedev(hex()?, hex()?);
+    Some((device, numbers.next()?.parse().ok()?))
+}
+
+/// For example `a POSIX write lock of the bytes from 120 to 127`.
+impl fmt::Display for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let access = match self.access {
+            Access::Read => "read",
+            Access::Write => "write",
+        };
+        match self.kind {
+            Kind::Posix => write!(f, "a POSIX {access} lock")?,
+            Kind::OpenFile => write!(f, "an open file description {access} lock")?,
+            Kind::Flock => write!(f, "a {access} lock (flock)")?,
+            Kind::Lease => write!(f, "a {access} lease")?,
+        }
+        match (self.start, self.last) {
+            (0, None) => Ok(()),
+            (start, None) => write!(f, " of the bytes from {start}"),
+            (start, Some(last)) => write!(f, " of the bytes from {start} to {last}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(line: &str, holder: i32, text: &str) {
+        let found = Entry::parse(line).unwrap();
+        assert_eq!((found.holder, found.lock.to_string().as_str()), (holder, text));
+        assert_eq!(found.file, (makedev(0xfe, 0), 26));
+    }
+
+    #[test]
+    fn held_locks_are_told_by_their_kind() {
+        check("1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF", 707, "a POSIX write lock");
+        check(
+            "2: POSIX  ADVISORY  READ 707 fe:00:26 120 127",
+            707,
+            "a POSIX read lock of the bytes from 120 to 127",
+        );
+        check(
+            "3: OFDLCK ADVISORY  READ -1 fe:00:26 8 EOF",
+            -1,
+            "an open file description read lock of the bytes from 8",
+        );
+        check("4: FLOCK  ADVISORY  WRITE 707 fe:00:26 0 EOF", 707, "a write lock (flock)");
+        check("5: LEASE  ACTIVE    READ 707 fe:00:26 0 EOF", 707, "a read lease");
+    }
+
+    #[test]
+    fn what_is_waited_for_or_given_up_is_not_held() {
+        assert_eq!(Entry::parse("1: -> POSIX  ADVISORY  WRITE 709 fe:00:26 0 EOF"), None);
+        assert_eq!(Entry::parse("2: LEASE  BREAKING  UNLCK 709 fe:00:26 0 EOF"), None);
+        assert_eq!(Entry::parse("3: LEASE  BREAKING  READ 709 fe:00:26 0 EOF"), None);
+        assert_eq!(Entry::parse(""), None);
+    }
+
+    #[test]
+    fn the_locks_of_a_descriptor_are_among_other_lines() {
+        let info = "pos:\t0\nflags:\t02100002\nlock:\t1: POSIX  ADVISORY  WRITE 7 fe:00:26 120 120\nlock:\t2: FLOCK  ADVISORY  READ 7 fe:00:26 0 EOF\n";
+        let kinds: Vec<Kind> = Entry::of_descriptor(info).map(|entry| entry.lock.kind).collect();
+        assert_eq!(kinds, [Kind::Posix, Kind::Flock]);
+    }
+}

@@ -1,0 +1,116 @@
+//! The calls that a restored process makes for its terminals.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
+use rustix::termios::{Winsize, tcsetwinsize};
+
+use super::facts::{End, Open};
+use checkpoint_process::inject::{InjectError, Visit};
+use checkpoint_process::sys::ptrace;
+
+/// The device that makes a new terminal each time it is opened.
+pub(super) const MULTIPLEXER: &[u8] = b"/dev/pts/ptmx\0";
+
+/// What a process asks of a terminal (ioctl_tty(2)).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Request {
+    /// The terminal becomes the controlling terminal of the process, which leads a session.
+    Take,
+    /// The terminal no longer controls the process.
+    GiveUp,
+    /// This group goes into the foreground. None stands for any group without processes.
+    Foreground(Option<i32>),
+}
+
+/// Has the process make the terminals from 0 to `last`, because the kernel always gives the lowest free number. Returns
+/// their masters. The process keeps none of them.
+pub(super) fn make_terminals(visit: &mut Visit, last: u32) -> Result<BTreeMap<u32, OwnedFd>, InjectError> {
+    visit.with_page(|visit, path| {
+        visit.write(path, MULTIPLEXER)?;
+        (0..=last).map(|number| Ok((number, make_terminal(visit, path, number)?))).collect()
+    })
+}
+
+/// Opens the slave of a new terminal. The size is set now: once the terminal controls a session, a new size sends `SIGWINCH`.
+pub(super) fn open_slave(master: &OwnedFd, size: [u16; 4]) -> io::Result<OwnedFd> {
+    let [ws_row, ws_col, ws_xpixel, ws_ypixel] = size;
+    tcsetwinsize(master, Winsize { ws_row, ws_col, ws_xpixel, ws_ypixel })?;
+    unlockpt(master)?;
+    Ok(ioctl_tiocgptpeer(master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
+}
+
+/// Lends the process a slave for one request.
+pub(super) fn ask(visit: &mut Visit, slave: &OwnedFd, request: Request) -> Result<(), InjectError> {
+    let fd = visit.hand_over(slave.as_fd())?;
+    match request {
+        Request::Take => call(visit, libc::SYS_ioctl, [word(fd), libc::TIOCSCTTY, 0]),
+        Request::GiveUp => call(visit, libc::SYS_ioctl, [word(fd), libc::TIOCNOTTY, 0]),
+        Request::Foreground(group) => match group.map(|group| set_foreground(visit, fd, group)) {
+            Some(Ok(done)) => Ok(done),
+            Some(Err(_)) | None => end_job_in_foreground(visit, fd, group),
+        },
+    }?;
+    visit.close(fd)
+}
+
+fn set_foreground(visit: &mut Visit, fd: i32, group: i32) -> Result<i32, InjectError> {
+    visit.with_page(|visit, page| {
+        visit.write(page, &group.to_ne_bytes())?;
+        call(visit, libc::SYS_ioctl, [word(fd), libc::TIOCSPGRP, page])
+    })
+}
+
+/// Leaves a group without processes in the foreground. The kernel takes only a group that has a process, so the leader
+/// gets a child for a moment.
+fn end_job_in_foreground(visit: &mut Visit, fd: i32, group: Option<i32>) -> Result<i32, InjectError> {
+    let child = fork_stopped(visit, group)?;
+    let pid = Pid::from_raw(visit.trace("await a child", ptrace::await_any())?.0);
+    let done =
+        call(visit, libc::SYS_setpgid, [word(child), 0, 0]).and_then(|_| set_foreground(visit, fd, child));
+    // A parent can reap its child only after the tracer has seen the end.
+    let ended = kill(pid, Signal::SIGKILL).and_then(|()| waitpid(pid, Some(WaitPidFlag::__WALL)));
+    visit.trace("end a child", ended.map_err(Into::into))?;
+    call(visit, libc::SYS_wait4, [word(child), 0, word(libc::__WALL)]).and(done)
+}
+
+/// Has the process fork a child that we trace. The child doesn't run, and its end sends no signal.
+fn fork_stopped(visit: &mut Visit, number: Option<i32>) -> Result<i32, InjectError> {
+    const ARGUMENTS_BYTES: u64 = 80;
+    visit.with_page(|visit, page| {
+        let flags = word(libc::CLONE_PTRACE | libc::CLONE_VM | libc::CLONE_FILES);
+        let [list, length, number] =
+            number.map_or([0; 3], |number| [page + ARGUMENTS_BYTES, 1, word(number)]);
+        // struct clone_args of clone3(2), which ends with the list of wanted process ids. That list follows.
+        visit.write(
+            page,
+            &[flags, 0, 0, 0, 0, 0, 0, 0, list, length, number].map(u64::to_ne_bytes).concat(),
+        )?;
+        call(visit, libc::SYS_clone3, [page, ARGUMENTS_BYTES, 0])
+    })
+}
+
+fn make_terminal(visit: &mut Visit, path: u64, number: u32) -> Result<OwnedFd, InjectError> {
+    let fd = call(visit, libc::SYS_open, [path, word(libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK), 0])?;
+    let master = visit.fetch(fd)?;
+    visit.close(fd)?;
+    // The images say what is mounted at that path.
+    let is_wanted =
+        Open::of(&master).is_some_and(|open| open.end == End::Master && open.number == Some(number));
+    let wrong = || io::Error::other(format!("/dev/pts/ptmx did not give terminal {number}"));
+    visit.trace("make a terminal", is_wanted.then_some(master).ok_or_else(wrong))
+}
+
+fn call(visit: &mut Visit, number: i64, [first, second, third]: [u64; 3]) -> Result<i32, InjectError> {
+    let result = visit.call(number, [first, second, third, 0, 0, 0])?;
+    visit.trace("read a result", i32::try_from(result).map_err(io::Error::other))
+}
+
+fn word(value: i32) -> u64 {
+    value.cast_unsigned().into()
+}

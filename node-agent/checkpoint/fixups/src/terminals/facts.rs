@@ -1,0 +1,114 @@
+//! Reads which terminal controls a process, and which terminals it has open.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::{fs, io};
+
+use procfs::FromRead;
+use procfs::process::Stat;
+use rustix::fs::{FileType, fstat, major, minor};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use rustix::termios::tcgetwinsize;
+
+use checkpoint_process::name::Name;
+use checkpoint_process::sys::terminal::slave_device;
+
+/// The major number of all slaves. The minor number is the terminal's number.
+const SLAVE_MAJOR: u32 = 136;
+
+/// A process and its terminals.
+#[derive(Debug, Clone)]
+pub struct Process {
+    /// The process id on this machine.
+    pub(super) pid: i32,
+    pub(super) name: Name,
+    pub(super) is_leader: bool,
+    /// The process's group, as the container numbers it.
+    pub(super) group: i32,
+    /// The number of the controlling terminal.
+    pub(super) terminal: Option<u32>,
+    pub(super) is_in_foreground: bool,
+    pub(super) open: Vec<Open>,
+}
+
+/// A descriptor of a terminal.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Open {
+    pub(super) end: End,
+    /// The terminal's number. None for a `/dev/tty` whose terminal has been hung up.
+    pub(super) number: Option<u32>,
+    /// The size of the window. None if the terminal has been hung up.
+    pub(super) size: Option<[u16; 4]>,
+}
+
+/// The device through which a terminal was opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    Master,
+    Slave,
+    /// `/dev/tty`, which is the controlling terminal of the process that opens it.
+    Alias,
+}
+
+impl Process {
+    /// Reads a process, and those of its descriptors that are listed.
+    pub fn read(pid: i32, descriptors: &[i32]) -> io::Result<Self> {
+        let stat =
+            Stat::from_read(fs::read(format!("/proc/{pid}/stat"))?.as_slice()).map_err(io::Error::other)?;
+        // The process's name may hold any bytes.
+        let status = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status"))?).into_owned();
+        let inside = |field| {
+            let numbers = status.lines().find_map(|line| line.strip_prefix(field));
+            numbers
+                .and_then(|all| all.split_whitespace().last()?.parse().ok())
+                .ok_or(io::ErrorKind::InvalidData)
+        };
+        Ok(Self {
+            pid,
+            name: Name { pid: inside("NSpid:")?, command: stat.comm },
+            is_leader: stat.session == pid,
+            group: inside("NSpgid:")?,
+            terminal: number(stat.tty_nr.cast_unsigned().into()),
+            is_in_foreground: stat.pgrp == stat.tpgid,
+            open: descriptors.iter().filter_map(|fd| Open::of(&fetch(pid, *fd).ok()?)).collect(),
+        })
+    }
+}
+
+impl Open {
+    /// Describes a descriptor, if it is one of a pseudoterminal. No other device is asked anything.
+    pub(super) fn of(fd: &OwnedFd) -> Option<Self> {
+        let stat = fstat(fd).ok().filter(|stat| FileType::from_raw_mode(stat.st_mode).is_char_device())?;
+        let end = match (major(stat.st_rdev), minor(stat.st_rdev)) {
+            (5, 0) => End::Alias,
+            (5, 2) => End::Master,
+            (SLAVE_MAJOR, _) => End::Slave,
+            _ => return None,
+        };
+        let size =
+            tcgetwinsize(fd).ok().map(|size| [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel]);
+        Some(Self { end, number: number(slave_device(fd.as_fd()).unwrap_or(stat.st_rdev)), size })
+    }
+}
+
+/// Whether a descriptor with this link in `/proc` may be a terminal.
+pub fn is_terminal(link: &str) -> bool {
+    link == "/dev/tty" || link.starts_with("/dev/pts/")
+}
+
+/// The descriptors of a process that may be terminals.
+pub(super) fn descriptors(pid: i32) -> io::Result<Vec<i32>> {
+    let all = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    let terminals =
+        all.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| is_terminal(&to.to_string_lossy())));
+    Ok(terminals.filter_map(|fd| fd.file_name().to_str()?.parse().ok()).collect())
+}
+
+fn fetch(pid: i32, fd: i32) -> Result<OwnedFd, Errno> {
+    let process = pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?;
+    pidfd_getfd(process, fd, PidfdGetfdFlags::empty())
+}
+
+fn number(slave: u64) -> Option<u32> {
+    (major(slave) == SLAVE_MAJOR).then(|| minor(slave))
+}

@@ -1,0 +1,137 @@
+//! Decides what is noted of the terminals, what can't be carried, and what is corrected after a restore. Pure.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::calls::Request;
+use super::facts::{End, Open, Process};
+use super::{Session, Terminal};
+use checkpoint_process::name::Name;
+
+/// How many external terminals CRIU dumps. Each open `/dev/tty` is one, see [`super::images`].
+const MOST_ALIASES: usize = 64;
+
+/// A use of a terminal that can't be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "camelCase")]
+pub enum Obstacle {
+    /// No process has the controlling terminal open. CRIU finds terminals only by their descriptors.
+    NotOpen,
+    /// The terminal controls no session, and its master is outside. CRIU doesn't restore such a terminal.
+    NoSession,
+    /// `/dev/tty` is open, but opening it again would give another terminal, or none.
+    Former,
+    /// `/dev/tty` is open more often than CRIU allows.
+    TooMany,
+}
+
+/// What a process does, without its name.
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotOpen => f.write_str("has a controlling terminal that no process has open"),
+            Self::NoSession => f.write_str("has the container's terminal open, which controls no session"),
+            Self::Former => f.write_str("has /dev/tty open, but that terminal no longer controls it"),
+            Self::TooMany => write!(f, "has one of more than {MOST_ALIASES} descriptors of /dev/tty"),
+        }
+    }
+}
+
+impl Obstacle {
+    /// What the user can do about it.
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::NotOpen | Self::NoSession => "run the container without `tty: true`",
+            Self::Former => "end that process, or let it close /dev/tty",
+            Self::TooMany => "end some shells",
+        }
+    }
+}
+
+/// The terminals that the processes have open.
+pub(super) fn terminals(processes: &[Process]) -> Vec<Terminal> {
+    let numbers: BTreeSet<u32> = descriptors(processes).filter_map(|(_, open)| open.number).collect();
+    numbers.into_iter().map(|number| terminal(number, processes)).collect()
+}
+
+/// The uses of terminals that prevent a move.
+pub fn blockers(processes: &[Process]) -> Vec<(Name, Obstacle)> {
+    let aliases = || descriptors(processes).filter(|(_, open)| open.end == End::Alias);
+    let former = aliases().find(|(of, open)| open.number.is_none() || open.number != of.terminal);
+    let has_no_session =
+        |number| holder(number, End::Master, processes).is_none() && session(number, processes).is_none();
+    let living: BTreeSet<u32> =
+        descriptors(processes).filter_map(|(_, open)| open.size.and(open.number)).collect();
+    let no_session = living.into_iter().filter(|number| has_no_session(*number));
+    let leaders = processes.iter().filter(|process| process.is_leader);
+    leaders
+        .filter(|leader| leader.terminal.is_some_and(|number| opener(number, processes).is_none()))
+        .map(|leader| (leader, Obstacle::NotOpen))
+        .chain(
+            no_session
+                .filter_map(|number| Some((holder(number, End::Slave, processes)?, Obstacle::NoSession))),
+        )
+        .chain(former.map(|(process, _)| (process, Obstacle::Former)))
+        .chain(aliases().nth(MOST_ALIASES).map(|(process, _)| (process, Obstacle::TooMany)))
+        .map(|(process, obstacle)| (process.name.clone(), obstacle))
+        .collect()
+}
+
+/// What restored processes must ask of a terminal, so that its session is as `wanted`. They are named by their ids on this
+/// machine. None if a process lacks the terminal, because no request gives it one.
+pub(super) fn corrections(
+    number: u32,
+    wanted: &Session,
+    processes: &[Process],
+) -> Option<Vec<(i32, Request)>> {
+    let found = session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
+    let request = |process: &Process| match process.is_leader {
+        true => (found.foreground != wanted.foreground).then_some(Request::Foreground(wanted.foreground)),
+        false => (!wanted.members.contains(&process.name.pid)).then_some(Request::GiveUp),
+    };
+    Some(members(number, processes).filter_map(|process| Some((process.pid, request(process)?))).collect())
+}
+
+fn terminal(number: u32, processes: &[Process]) -> Terminal {
+    let size = descriptors(processes).find_map(|(_, open)| open.size.filter(|_| open.number == Some(number)));
+    let session = session(number, processes);
+    let opener = opener(number, processes).map(|process| process.name.pid);
+    // CRIU may count the leader among those that have the terminal open.
+    let leader = session.as_ref().map(|session| session.leader).filter(|leader| Some(*leader) < opener);
+    Terminal {
+        number,
+        size: size.unwrap_or_default(),
+        openers: opener.into_iter().chain(leader).collect(),
+        session,
+    }
+}
+
+fn session(number: u32, processes: &[Process]) -> Option<Session> {
+    let members = || members(number, processes);
+    Some(Session {
+        leader: members().find(|process| process.is_leader)?.name.pid,
+        foreground: members().find(|process| process.is_in_foreground).map(|process| process.group),
+        members: members().map(|process| process.name.pid).collect(),
+    })
+}
+
+/// The process in which CRIU makes a terminal: the holder of the master, or else of the slave.
+fn opener(number: u32, processes: &[Process]) -> Option<&Process> {
+    holder(number, End::Master, processes).or_else(|| holder(number, End::Slave, processes))
+}
+
+/// Of the processes that have this end of a terminal open, the one with the lowest number.
+fn holder(number: u32, end: End, processes: &[Process]) -> Option<&Process> {
+    let holders = descriptors(processes).filter(|(_, open)| open.end == end && open.number == Some(number));
+    holders.map(|(process, _)| process).min_by_key(|process| process.name.pid)
+}
+
+fn members(number: u32, processes: &[Process]) -> impl Iterator<Item = &Process> {
+    processes.iter().filter(move |process| process.terminal == Some(number))
+}
+
+fn descriptors(processes: &[Process]) -> impl Iterator<Item = (&Process, &Open)> {
+    processes.iter().flat_map(|process| process.open.iter().map(move |open| (process, open)))
+}

@@ -1,0 +1,130 @@
+//! Freezes a container at a moment when none of its threads is in vfork(2).
+//!
+//! `posix_spawn`, and with it most ways to start a program, lends the parent's memory to the child until the child calls
+//! execve(2). The parent waits for that, and CRIU can't stop a thread that waits so. A container that starts programs all the time
+//! may never be without such a thread. Therefore each such parent is told by ptrace(2) to stop when its wait is over, and the
+//! container runs for another moment. A stopped parent starts no further child.
+
+use std::collections::BTreeSet;
+use std::panic::resume_unwind;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use procfs::process::{Process, Task};
+
+use checkpoint_criu::{Refused, refusal};
+use checkpoint_memory::dirty::process::sharing;
+use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
+use checkpoint_process::sys::ptrace::{interrupt, seize};
+use checkpoint_process::traced::wait_untraced;
+
+/// How long children may take to become their programs. After that the container is frozen as it is.
+const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long the container runs between two looks.
+const RUN_TIME: Duration = Duration::from_millis(2);
+
+/// Freezes a container for a dump. A container that is frozen already isn't thawed.
+pub fn freeze(freezer: &Freezer) -> Result<(), Refused> {
+    let failed = |error: FreezerError| refusal(&error);
+    if freezer.is_frozen().map_err(failed)? || freeze_and_look(freezer).map_err(failed)?.is_empty() {
+        return Ok(());
+    }
+    // The kernel lets the parents go when the thread ends that traces them, also if this process is killed.
+    let passed = thread::scope(|scope| scope.spawn(|| let_children_pass(freezer)).join());
+    passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
+    wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))
+}
+
+fn let_children_pass(freezer: &Freezer) -> Result<(), FreezerError> {
+    let begun = Instant::now();
+    loop {
+        let parents = freeze_and_look(freezer)?;
+        if parents.is_empty() || begun.elapsed() > EXEC_TIMEOUT {
+            return Ok(());
+        }
+        for parent in parents {
+            // This fails for a thread that an earlier turn has seized.
+            let _seized = seize(parent).and_then(|()| interrupt(parent));
+        }
+        freezer.thaw()?;
+        thread::sleep(RUN_TIME);
+    }
+}
+
+/// Freezes the container, and returns the threads that wait in vfork.
+fn freeze_and_look(freezer: &Freezer) -> Result<Vec<i32>, FreezerError> {
+    freezer.freeze(FREEZE_TIMEOUT)?;
+    Ok(calls(&sharing(&freezer.pids()?)).iter().map(|call| call.thread.tid).collect())
+}
+
+/// A call of vfork that hasn't returned yet.
+struct Call {
+    /// The thread of the parent that waits.
+    thread: Task,
+    child: i32,
+}
+
+/// The calls that may be under way among processes that share memory.
+fn calls(sharing: &BTreeSet<i32>) -> Vec<Call> {
+    let threads = sharing.iter().filter_map(|pid| Process::new(*pid).ok()?.tasks().ok()).flatten().flatten();
+    let calls = threads.filter_map(|thread| {
+        let child =
+            thread.children().ok()?.into_iter().map(u32::cast_signed).find(|pid| sharing.contains(pid))?;
+        Some(Call { thread, child })
+    });
+    calls.collect()
+}
+
+/// The running processes that share their memory with another one, and not just for a call of vfork.
+pub fn sharing_for_good(pids: &[i32]) -> BTreeSet<i32> {
+    let all = sharing(pids);
+    let waits = |call: &&Call| call.thread.stat().is_ok_and(|stat| stat.state == 'D');
+    let passing = calls(&all).iter().filter(waits).flat_map(|call| [call.thread.pid, call.child]).collect();
+    // A call may have returned in between.
+    sharing(&all.difference(&passing).copied().collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Debian's shell starts programs by vfork.
+    const SPAWNS: &str =
+        "echo $$ >cgroup.procs; for n in 1 2 3 4; do while /bin/true; do :; done & done; wait";
+
+    /// In how many of thirty freezes a thread is in vfork.
+    fn bad_moments(freezer: &Freezer, freeze: impl Fn()) -> usize {
+        let is_bad = |_: &u32| {
+            freezer.thaw().unwrap();
+            thread::sleep(Duration::from_millis(10));
+            freeze();
+            !sharing(&freezer.pids().unwrap()).is_empty()
+        };
+        (0..30).filter(is_bad).count()
+    }
+
+    #[test]
+    fn both_freezers_find_a_moment_without_vfork() {
+        let tops = ["freezer", "unified", "."].map(|name| Path::new("/sys/fs/cgroup").join(name));
+        for top in tops.iter().filter(|top| top.join("cgroup.procs").exists()) {
+            let dir = top.join(format!("dray-checkpoint-{}-vfork", std::process::id()));
+            fs::create_dir(&dir).unwrap();
+            let freezer = Freezer::at(&dir).unwrap();
+            let mut shell = Command::new("dash").args(["-c", SPAWNS]).current_dir(&dir).spawn().unwrap();
+            let ours = bad_moments(&freezer, || freeze(&freezer).unwrap());
+            // Parents that had been left stopped would have no bad moments here.
+            let plain = bad_moments(&freezer, || freezer.freeze(FREEZE_TIMEOUT).unwrap());
+            freezer.kill_all().unwrap();
+            shell.wait().unwrap();
+            while fs::remove_dir(&dir).is_err() {
+                thread::sleep(RUN_TIME);
+            }
+            // On a busy machine a child may miss its time.
+            assert!(ours * 4 < plain, "{}: {ours} and {plain}", top.display());
+        }
+    }
+}

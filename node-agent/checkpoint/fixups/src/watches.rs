@@ -1,0 +1,155 @@
+//! Finds the paths of the files that a container watches by inotify(7).
+//!
+//! The kernel knows a watched file by device and inode, which mean nothing on another machine. CRIU needs the file's path,
+//! and can't find it by itself on an overlay, which has no file handles (`man 2 open_by_handle_at`). So this module looks
+//! for the file while the container still runs, and tells CRIU where it is. CRIU compares device and inode once more. If a
+//! file isn't found here, CRIU reports it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fs;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, major, makedev, minor, openat2, statat,
+};
+
+use checkpoint_process::freezer::Freezer;
+
+/// How many bytes the paths of the directories that are still to be searched may have together. A container can have any
+/// number of directories.
+const PENDING_BYTES_MAX: usize = 64 << 20;
+
+/// A file's device and inode, as the kernel writes them.
+type Inode = (u64, u64);
+
+/// The paths of all files that the container's processes watch, as paths inside the container.
+pub fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
+    let pids = freezer.pids().unwrap_or_default();
+    let watched = distinct(pids.into_iter().flat_map(watched_by));
+    if watched.is_empty() {
+        return Vec::new();
+    }
+    let root = PathBuf::from(format!("/proc/{init}/root"));
+    directory(CWD, &root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
+}
+
+/// The devices on which these processes watch files, as stat(2) numbers them.
+///
+/// While a file system is being frozen or thawed, the kernel leaves the file handles out of its watches in `fdinfo`
+/// (`show_mark_fhandle` can't get the superblock's lock), and CRIU fails to parse them. So don't do that during a dump.
+#[must_use]
+pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
+    let devices =
+        pids.iter().flat_map(|pid| watched_by(*pid)).filter_map(|(device, _)| u32::try_from(device).ok());
+    devices.map(|device| makedev(device >> 20, device & 0xf_ffff)).collect()
+}
+
+/// The files that one process watches.
+fn watched_by(pid: i32) -> BTreeSet<Inode> {
+    let base = PathBuf::from(format!("/proc/{pid}"));
+    let fds = fs::read_dir(base.join("fd")).into_iter().flatten().flatten();
+    let watching =
+        fds.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == Path::new("anon_inode:inotify")));
+    let lists = watching.filter_map(|fd| fs::read_to_string(base.join("fdinfo").join(fd.file_name())).ok());
+    distinct(lists.flat_map(|list| list.lines().filter_map(inode).collect::<Vec<_>>()))
+}
+
+/// Every duplicate of a descriptor lists all watches again. `collect` would keep all of these before it drops the repeated ones.
+fn distinct(all: impl Iterator<Item = Inode>) -> BTreeSet<Inode> {
+    let mut set = BTreeSet::new();
+    set.extend(all);
+    set
+}
+
+/// Parses `inotify wd:1 ino:11c588 sdev:55 mask:100 ...`. The numbers are hexadecimal (proc_pid_fdinfo(5)).
+pub fn inode(line: &str) -> Option<Inode> {
+    let rest = line.strip_prefix("inotify ")?;
+    let field = |name: &str| {
+        let value = rest.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix(':'))?;
+        u64::from_str_radix(value, 16).ok()
+    };
+    Some((field("sdev")?, field("ino")?))
+}
+
+/// Opens a directory inside the container. Neither links nor other mounts are followed.
+fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::Result<OwnedFd> {
+    openat2(at, path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
+}
+
+/// Searches the root file system level by level until all wanted files are found.
+fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
+    let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let mut found = Vec::new();
+    let mut next = VecDeque::from([PathBuf::from(".")]);
+    let mut pending_bytes = 1;
+    while let Some(dir) = next.pop_front() {
+        pending_bytes -= dir.as_os_str().len();
+        // The file has been removed meanwhile, or is on another mount.
+        let Ok(open) = directory(root, &dir, within) else { continue };
+        for name in names(&open) {
+            let Ok(stat) = statat(&open, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
+            let path = dir.join(&name);
+            let device = u64::from(major(stat.st_dev)) << 20 | u64::from(minor(stat.st_dev));
+            if wanted.remove(&(device, stat.st_ino)) {
+                found.extend(path.to_str().map(|path| path.trim_start_matches('.').to_owned()));
+            }
+            let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+            if is_directory && pending_bytes + path.as_os_str().len() <= PENDING_BYTES_MAX {
+                pending_bytes += path.as_os_str().len();
+                next.push_back(path);
+            }
+        }
+        if wanted.is_empty() {
+            break;
+        }
+    }
+    found
+}
+
+fn names(dir: &OwnedFd) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = Dir::read_from(dir).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| Some(PathBuf::from(entry.file_name().to_str().ok()?)));
+    names.filter(|name| name != Path::new(".") && name != Path::new(".."))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use rustix::fs::inotify;
+
+    use super::*;
+
+    #[test]
+    fn a_watch_is_a_device_and_an_inode() {
+        for (line, found) in [
+            (
+                "inotify wd:1 ino:11c588 sdev:55 mask:100 ignored_mask:0 fhandle-bytes:8",
+                Some((0x55, 0x11c588)),
+            ),
+            ("inotify wd:2 ino:x sdev:55", None),
+            ("flags:\t00", None),
+        ] {
+            assert_eq!(inode(line), found, "{line}");
+        }
+    }
+
+    #[test]
+    fn what_this_process_watches_is_found_by_its_inode() {
+        let dir = tempfile::tempdir().unwrap();
+        let below = dir.path().join("a/b");
+        fs::create_dir_all(&below).unwrap();
+        std::os::unix::fs::symlink(&below, dir.path().join("0")).unwrap();
+        let watching = inotify::init(inotify::CreateFlags::CLOEXEC).unwrap();
+        inotify::add_watch(&watching, &below, inotify::WatchFlags::CREATE).unwrap();
+        let inode = fs::metadata(&below).unwrap().ino();
+        let device = fs::metadata(&below).unwrap().dev();
+        assert!(watched_devices(&[std::process::id().cast_signed()]).contains(&device));
+        let own: BTreeSet<Inode> = watched_by(std::process::id().cast_signed());
+        let watched: BTreeSet<Inode> = own.into_iter().filter(|(_, number)| *number == inode).collect();
+        assert_eq!(watched.len(), 1);
+        let root = directory(CWD, dir.path(), ResolveFlags::empty()).unwrap();
+        assert_eq!(find(&root, watched), ["/a/b"]);
+    }
+}

@@ -1,0 +1,164 @@
+//! Checks what the processes have open or mapped. CRIU opens it for them before they have their seccomp filter, and while they
+//! still have all capabilities in their namespace. The numbers of the fields are those of CRIU's `fdinfo.proto`, and of the files
+//! that it imports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use super::images::Images;
+use super::paths::{End, Tree};
+use super::processes::NET_RAW;
+use super::{Grant, GuardError, require};
+use crate::manifest::SHARED_PIDS_KEY;
+use checkpoint_criu::wire::{Malformed, Message};
+
+const FILE_KIND: u32 = 1;
+const FILE_NAMED: u32 = 3;
+const FILE_INET: u32 = 4;
+const FILE_INOTIFY: u32 = 13;
+const FILE_UNIX: u32 = 16;
+
+const KIND_NAMED: u32 = 1;
+const KIND_INET: u32 = 4;
+const KIND_UNIX: u32 = 5;
+const KIND_INOTIFY: u32 = 8;
+const KIND_PACKET: u32 = 10;
+/// Pipe, FIFO, eventfd, epoll, signalfd, terminal, netlink socket, namespace, timerfd, memfd and pidfd. Left out are
+/// fanotify, tun, BPF maps and the files of plugins.
+const OTHER_KINDS: [u32; 11] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 18, 20];
+
+const NAMED_ID: u32 = 1;
+const NAMED_PATH: u32 = 6;
+const NAMED_MOUNT: u32 = 7;
+const NAMED_INHERITED: u32 = 9;
+const INET_TYPE: u32 = 4;
+const UNIX_NAME: u32 = 11;
+const UNIX_DIRECTORY: u32 = 14;
+const INOTIFY_WATCHES: u32 = 5;
+const WATCH_HANDLE: u32 = 7;
+const HANDLE_PATH: u32 = 4;
+
+const DELETED_FILE: u32 = 1;
+const DELETED_STAND_IN: u32 = 2;
+const DELETED_KIND: u32 = 3;
+/// The stand-in is another name of the deleted file.
+const LINKED: u32 = 0;
+/// The stand-in is made from an image.
+const GHOST: u32 = 1;
+const GHOST_MODE: u32 = 3;
+/// How much of such an image is read. The file's content follows its description.
+const GHOST_DESCRIPTION_BYTES: u64 = 8 << 10;
+
+/// A file that CRIU opens by its path.
+struct Named {
+    path: PathBuf,
+    end: End,
+    /// The number of the mount that the images name, if they name one.
+    mount: Option<u32>,
+}
+
+pub(super) fn check(images: &Images<'_>, grant: &Grant, tree: &Tree) -> Result<(), GuardError> {
+    let (mut named, mut sockets) = (BTreeMap::new(), BTreeSet::new());
+    let may_be_raw = grant.capabilities & u64::from(NET_RAW) != 0;
+    for file in images.read("files")?.entries() {
+        let file = file?;
+        match file.number(FILE_KIND)? {
+            KIND_NAMED => note(&mut named, &file.message(FILE_NAMED)?)?,
+            KIND_INET if !is_raw(&file.message(FILE_INET)?)? => {}
+            KIND_INET | KIND_PACKET => {
+                require!(may_be_raw, "a process has a raw socket, but the container lacks NET_RAW")
+            }
+            KIND_UNIX => sockets.extend(bound_path(&file.message(FILE_UNIX)?)?),
+            KIND_INOTIFY => check_watches(&file.message(FILE_INOTIFY)?, tree)?,
+            kind => require!(
+                OTHER_KINDS.contains(&kind),
+                "a process has a kind of file ({kind}) that no container can open"
+            ),
+        }
+    }
+    let root = grant.ids.iter().find(|range| range[0] == 0).map_or(0, |range| range[1]);
+    sockets.iter().try_for_each(|path| tree.check_socket(path, root))?;
+    if images.has("remap-fpath") {
+        images
+            .read("remap-fpath")?
+            .entries()
+            .try_for_each(|entry| check_deleted(images, &entry?, &mut named, tree))?;
+    }
+    let mut seen = BTreeSet::new();
+    let mut distinct =
+        named.values().filter(|file| seen.insert((file.path.as_os_str(), file.end == End::Followed)));
+    distinct.try_for_each(|file| tree.check(&file.path, file.end).map(drop))
+}
+
+fn note(named: &mut BTreeMap<u32, Named>, file: &Message<'_>) -> Result<(), GuardError> {
+    let path = file.path(NAMED_PATH)?.to_owned();
+    // CRIU compares each path, without its first character, with the names of the descriptors that it has inherited.
+    let is_key = path.as_os_str().as_encoded_bytes().get(1..) == Some(SHARED_PIDS_KEY.as_bytes());
+    require!(!is_key && file.number(NAMED_INHERITED)? == 0, "{path:?} stands for a descriptor of this node");
+    // `O_NOFOLLOW` among the file's flags doesn't count: CRIU opens a mapped file with other flags.
+    let end = End::Followed;
+    // The lowest bit of a `sint32` is its sign.
+    let mount = Some(file.number(NAMED_MOUNT)?).filter(|number| file.has(NAMED_MOUNT) && number % 2 == 0);
+    let before =
+        named.insert(file.number(NAMED_ID)?, Named { path, end, mount: mount.map(|number| number / 2) });
+    require!(before.is_none(), "two files have the same number");
+    Ok(())
+}
+
+/// Nothing for a Unix socket without a name, or with an abstract one.
+fn bound_path(socket: &Message<'_>) -> Result<Option<PathBuf>, Malformed> {
+    let name = socket.bytes(UNIX_NAME)?.split(|byte| *byte == 0).next().filter(|name| !name.is_empty());
+    let dir = if socket.has(UNIX_DIRECTORY) { socket.path(UNIX_DIRECTORY)? } else { Path::new("") };
+    Ok(name.map(|name| Path::new("/").join(dir).join(OsStr::from_bytes(name))))
+}
+
+fn is_raw(socket: &Message<'_>) -> Result<bool, Malformed> {
+    Ok(![libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&socket.number(INET_TYPE)?.cast_signed()))
+}
+
+/// Without a path CRIU opens a watched file by its handle, as root. A handle reaches every file of a disk.
+fn check_watches(inotify: &Message<'_>, tree: &Tree) -> Result<(), GuardError> {
+    for watch in inotify.messages(INOTIFY_WATCHES) {
+        let watch = watch?;
+        let handle = watch.message(WATCH_HANDLE)?;
+        require!(handle.has(HANDLE_PATH), "a process watches a file that has no path in the container");
+        // CRIU writes this path with or without a slash at its beginning. It opens a watched link itself.
+        let path: PathBuf = Path::new("/").join(handle.path(HANDLE_PATH)?).components().collect();
+        tree.check(&path, End::NotFollowed)?;
+    }
+    Ok(())
+}
+
+/// CRIU gives a deleted file its name back for a moment, as a hard link to a stand-in. At the end it removes the stand-in, as root,
+/// from the mount that the deleted file names. No stand-in may be a symbolic link: other paths could lead through it.
+fn check_deleted(
+    images: &Images<'_>,
+    entry: &Message<'_>,
+    named: &mut BTreeMap<u32, Named>,
+    tree: &Tree,
+) -> Result<(), GuardError> {
+    let (id, stand_in) = (entry.number(DELETED_FILE)?, entry.number(DELETED_STAND_IN)?);
+    let get = |id| named.get(&id).ok_or(Malformed::Field(DELETED_FILE));
+    let Named { path, mount, .. } = get(id)?;
+    let found = match entry.number(DELETED_KIND)? {
+        LINKED => tree.check(&get(stand_in)?.path, End::Followed)?,
+        GHOST => check_ghost(images, stand_in, path).and_then(|end| tree.check(path, end))?,
+        _of_an_ended_process => return Ok(()),
+    };
+    let is_there = *mount == Some(found.id) && tree.check(path, End::NotFollowed)?.id == found.id;
+    require!(is_there, "the deleted file {path:?} is on another mount than its path");
+    // If something else has the name by now, CRIU takes another name.
+    named.entry(id).and_modify(|file| file.end = End::NotFollowed);
+    Ok(())
+}
+
+/// Returns how CRIU treats the end of the deleted file's path. It makes a directory under that very name.
+fn check_ghost(images: &Images<'_>, number: u32, path: &Path) -> Result<End, GuardError> {
+    let image = images.read_beginning(&format!("ghost-file-{number:x}"), GHOST_DESCRIPTION_BYTES)?;
+    let kind = image.first()?.number(GHOST_MODE)? & libc::S_IFMT;
+    let is_harmless = ![libc::S_IFLNK, libc::S_IFCHR, libc::S_IFBLK].contains(&kind);
+    require!(is_harmless, "the deleted file {path:?} is a symbolic link or a device");
+    Ok(if kind == libc::S_IFDIR { End::Followed } else { End::NotFollowed })
+}

@@ -1,0 +1,144 @@
+//! The directory of the images: which files may be in it, and how they are read and replaced.
+
+use checkpoint_criu::wire::{self, IMAGE_BYTES_MAX, Malformed, Message};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::{GuardError, Tightened, require};
+
+/// The kinds of images that a dump of one of our containers has. Left out are those for which CRIU would start programs or change
+/// the kernel (links, routes, packet filters, archives of a tmpfs, binfmt_misc, AppArmor, BPF maps), and CRIU's earlier formats,
+/// in which credentials and files would get past the guard.
+const KINDS: &str = "
+    inventory pstree core ids mm pagemap pagemap-shmem pages fs seccomp cgroup
+    userns pidns timens utsns mountpoints ipcns-var ipcns-shm ipcns-msg ipcns-sem
+    files fdinfo filelocks remap-fpath ghost-file memfd pipes-data fifo-data sk-queues tcp-stream tty-info tty-data
+";
+
+/// Dray's own files. CRIU ignores them.
+const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
+
+/// A directory that has only known kinds of images.
+pub(super) struct Images<'a> {
+    dir: &'a Path,
+    /// The names of the images, without `.img`.
+    names: BTreeSet<String>,
+    tightened: BTreeSet<Tightened>,
+}
+
+/// The content of one image.
+pub(super) struct Image {
+    name: String,
+    bytes: Vec<u8>,
+}
+
+impl<'a> Images<'a> {
+    pub(super) fn open(dir: &'a Path) -> Result<Self, GuardError> {
+        let kinds: BTreeSet<&str> = KINDS.split_ascii_whitespace().collect();
+        let mut names = BTreeSet::new();
+        for entry in fs::read_dir(dir).map_err(failed(dir))? {
+            let entry = entry.map_err(failed(dir))?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            require!(entry.file_type().map_err(failed(dir))?.is_file(), "{name:?} is not a regular file");
+            let image = name.strip_suffix(".img").filter(|image| kinds.contains(kind(image)));
+            require!(image.is_some() || OWN_FILES.contains(&&*name), "{name:?} is an unknown kind of image");
+            names.extend(image.map(str::to_owned));
+        }
+        Ok(Self { dir, names, tightened: BTreeSet::new() })
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.names.contains(name)
+    }
+
+    /// Reads an image that must be there.
+    pub(super) fn read(&self, name: &str) -> Result<Image, GuardError> {
+        let image = self.read_beginning(name, IMAGE_BYTES_MAX)?;
+        require!((image.bytes.len() as u64) < IMAGE_BYTES_MAX, "{name}.img is too large");
+        Ok(image)
+    }
+
+    /// Reads the first bytes of an image that must be there.
+    pub(super) fn read_beginning(&self, name: &str, most_bytes: u64) -> Result<Image, GuardError> {
+        require!(self.has(name), "{name}.img is missing");
+        let path = self.dir.join(format!("{name}.img"));
+        // Most images fit, and then take one call.
+        let mut bytes = Vec::with_capacity(16 << 10);
+        File::open(&path)
+            .and_then(|file| file.take(most_bytes).read_to_end(&mut bytes))
+            .map_err(failed(&path))?;
+        Ok(Image { name: name.to_owned(), bytes })
+    }
+
+    /// Reads a part of an image that must be there.
+    pub(super) fn read_at(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), GuardError> {
+        let path = self.dir.join(format!("{name}.img"));
+        File::open(&path).and_then(|file| file.read_exact_at(into, offset)).map_err(failed(&path))
+    }
+
+    /// Replaces the entries of an image, and notes why.
+    pub(super) fn tighten(
+        &mut self,
+        image: &Image,
+        entries: &[Message<'_>],
+        reasons: impl IntoIterator<Item = Tightened>,
+    ) -> Result<(), GuardError> {
+        self.tightened.extend(reasons);
+        let path = self.dir.join(format!("{}.img", image.name));
+        fs::write(&path, [image.split().0, &wire::body(entries)].concat()).map_err(failed(&path))
+    }
+
+    /// Empties the image of the cgroups, and returns what was tightened. The shim makes the cgroups, and tells CRIU to ignore
+    /// them. But CRIU would still write the properties in that image, as root, to files that the image names.
+    pub(super) fn finish(mut self) -> Result<BTreeSet<Tightened>, GuardError> {
+        if self.has("cgroup") {
+            let image = self.read("cgroup")?;
+            self.tighten(&image, &[only_set_numbers(&image.first()?)?], [])?;
+        }
+        Ok(self.tightened)
+    }
+}
+
+impl Image {
+    pub(super) fn entries(&self) -> impl Iterator<Item = Result<Message<'_>, Malformed>> {
+        wire::entries(self.split().1)
+    }
+
+    /// The first entry. Of most images CRIU reads no other.
+    pub(super) fn first(&self) -> Result<Message<'_>, Malformed> {
+        self.entries().next().ok_or(Malformed::Damaged)?
+    }
+
+    /// The magic numbers, which CRIU checks, and the rest.
+    fn split(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at_checked(if self.name == "inventory" { 4 } else { 8 }).unwrap_or_default()
+    }
+}
+
+/// Keeps nothing of CRIU's `cgroup.proto` but the numbers of the sets of cgroups. Threads refer to these numbers.
+fn only_set_numbers(cgroups: &Message<'_>) -> Result<Message<'static>, Malformed> {
+    const SETS: u32 = 1;
+    const SET_NUMBER: u32 = 1;
+    let (mut sets, mut emptied) = (Vec::new(), Message::default());
+    for set in cgroups.messages(SETS) {
+        let mut empty = Message::default();
+        empty.set_numbers(SET_NUMBER, [set?.number(SET_NUMBER)?]);
+        sets.push(empty.encode());
+    }
+    emptied.set_bytes(SETS, sets);
+    Ok(emptied)
+}
+
+/// The name of an image without its number.
+fn kind(name: &str) -> &str {
+    let numbered =
+        name.rsplit_once('-').filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));
+    numbered.map_or(name, |(kind, _)| kind)
+}
+
+pub(super) fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> GuardError {
+    move |cause| GuardError::Io { path: path.to_owned(), cause: cause.into() }
+}

@@ -1,0 +1,145 @@
+//! Reads which files, sockets and other objects a process has open.
+
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::{fs, io};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
+use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
+
+use super::{Budget, Device, deleted_bytes, device, field};
+use crate::preflight::database;
+use crate::preflight::deferred::Deferring;
+use checkpoint_fixups::{locks, sockets, watches};
+use checkpoint_process::sys;
+
+/// The name of `EFD_SEMAPHORE` in fdinfo.
+const SEMAPHORE: &str = "eventfd-semaphore";
+/// The type of the file system of POSIX message queues (statfs(2)).
+const MESSAGE_QUEUES: FsWord = 0x1980_0202;
+
+/// What was found out about one descriptor.
+#[derive(Debug, Clone, Default)]
+pub(in crate::preflight) struct Descriptor {
+    pub(in crate::preflight) fd: i32,
+    /// The descriptor's link in `/proc`.
+    pub(in crate::preflight) link: String,
+    /// The id of the mount that the file is on.
+    pub(in crate::preflight) mount: u64,
+    /// The file's device and inode.
+    pub(in crate::preflight) file: (u64, u64),
+    /// The size on disk, if the file was deleted.
+    pub(in crate::preflight) deleted_bytes: Option<u64>,
+    /// Whether the file was deleted from a mount that the container can only read. CRIU can't make it again there.
+    pub(in crate::preflight) is_replaced: bool,
+    pub(in crate::preflight) device: Option<Device>,
+    /// Whether it is an eventfd made with `EFD_SEMAPHORE`. Kernels before 6.5 don't tell.
+    pub(in crate::preflight) is_semaphore: bool,
+    pub(in crate::preflight) socket: Option<SocketFacts>,
+    /// The file locks that are held through the descriptor.
+    pub(in crate::preflight) locks: Vec<locks::Entry>,
+    /// The flags of open(2).
+    pub(in crate::preflight) flags: i32,
+    /// The number of the pseudoterminal whose master this is.
+    pub(in crate::preflight) terminal: Option<u64>,
+    /// The files that an inotify descriptor watches: the device as `major:minor`, and the inode.
+    pub(in crate::preflight) watched: BTreeSet<(String, u64)>,
+    pub(in crate::preflight) deferring: Option<Deferring>,
+    pub(in crate::preflight) is_unread_netlink: bool,
+    pub(in crate::preflight) is_message_queue: bool,
+    /// Whether the file is a database that a move would break, see [`database`].
+    pub(in crate::preflight) is_database: bool,
+}
+
+/// What was found out about a socket.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::preflight) struct SocketFacts {
+    pub(in crate::preflight) family: i32,
+    pub(in crate::preflight) kind: i32,
+    pub(in crate::preflight) protocol: i32,
+    /// Whether the kernel speaks another protocol on top of the socket's own.
+    pub(in crate::preflight) is_layered: bool,
+}
+
+/// Everything that a process has open.
+pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut Budget) -> io::Result<Vec<Descriptor>> {
+    let owner = sockets::Owner::open(pid)?;
+    let mut found = Vec::new();
+    for entry in fs::read_dir(base.join("fd"))? {
+        let entry = entry?;
+        let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
+        // The descriptor has been closed meanwhile.
+        let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
+            continue;
+        };
+        let info = fs::read_to_string(base.join("fdinfo").join(entry.file_name())).unwrap_or_default();
+        budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
+        let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
+        let duplicate = if is_socket { owner.duplicate(fd)? } else { None };
+        let duplicate = duplicate.as_ref();
+        // The number may stand for another kind of file by now.
+        let socket = duplicate.and_then(|socket| socket_facts(socket).ok());
+        found.push(Descriptor {
+            fd,
+            link: link.to_string_lossy().into_owned(),
+            mount: number(&info, "mnt_id").unwrap_or(0),
+            file: (meta.dev(), meta.ino()),
+            deleted_bytes: deleted_bytes(&meta),
+            is_replaced: meta.nlink() == 0
+                && statvfs(entry.path()).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
+            device: device(&meta),
+            is_semaphore: number(&info, SEMAPHORE) == Some(1),
+            socket,
+            flags: field(&info, "flags").and_then(|flags| i32::from_str_radix(flags, 8).ok()).unwrap_or(0),
+            terminal: number(&info, "tty-index"),
+            watched: info.lines().filter_map(watched).collect(),
+            deferring: duplicate.and_then(Deferring::of),
+            is_unread_netlink: socket.is_some_and(|socket| socket.family == libc::AF_NETLINK)
+                && duplicate.is_some_and(is_readable),
+            is_message_queue: meta.is_file()
+                && statfs(entry.path()).is_ok_and(|system| system.f_type == MESSAGE_QUEUES),
+            is_database: database::would_break(pid, fd, &meta),
+            locks: locks::Entry::of_descriptor(&info).collect(),
+        });
+    }
+    Ok(found)
+}
+
+fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
+    Ok(SocketFacts {
+        family: i32::from(socket_domain(socket)?.as_raw()),
+        kind: socket_type(socket)?.as_raw().cast_signed(),
+        protocol: socket_protocol(socket)?.map_or(0, |protocol| protocol.as_raw().get().cast_signed()),
+        is_layered: sys::has_upper_protocol(socket.as_fd()),
+    })
+}
+
+fn is_readable(socket: &OwnedFd) -> bool {
+    let mut asked = [PollFd::new(socket, PollFlags::IN)];
+    poll(&mut asked, Some(&Timespec::default())).is_ok() && asked[0].revents().contains(PollFlags::IN)
+}
+
+/// The file of one watch. The kernel keeps the minor number of a device in the lowest 20 bits.
+fn watched(line: &str) -> Option<(String, u64)> {
+    watches::inode(line).map(|(device, inode)| (format!("{}:{}", device >> 20, device & 0xf_ffff), inode))
+}
+
+/// A number in `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
+fn number(info: &str, name: &str) -> Option<u64> {
+    field(info, name)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fdinfo_fields() {
+        let info = "pos:\t0\nflags:\t04002\nmnt_id:\t16\nino:\t55\neventfd-count:                5\neventfd-id: 3\neventfd-semaphore: 1\n";
+        assert_eq!((number(info, "mnt_id"), number(info, SEMAPHORE)), (Some(16), Some(1)));
+        assert_eq!(number("pos:\t0\n", SEMAPHORE), None);
+    }
+}

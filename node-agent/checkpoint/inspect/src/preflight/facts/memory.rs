@@ -1,0 +1,162 @@
+//! Reads how much memory a process has, how much of that it shares, and the container's limit.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use crate::preflight::target::kibibytes;
+use checkpoint_process::bounded;
+
+/// How much memory one process has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::preflight) struct Memory {
+    /// How many bytes are in the process's own pages. The process may share some of these pages with its parent or children
+    /// since a fork. A restore makes a copy of such a page for each process.
+    pub(in crate::preflight) own_bytes: u64,
+    /// The process's share of mapped files, in bytes.
+    pub(in crate::preflight) file_bytes: u64,
+    /// The process's share of shared memory and of mapped files on a tmpfs, in bytes.
+    pub(in crate::preflight) shared_bytes: u64,
+    /// How many bytes of `shared_bytes` have no file on a mount, so that only the checkpoint carries them.
+    pub(in crate::preflight) nameless_bytes: u64,
+}
+
+/// The kernel's names for shared memory that isn't a file on a mount.
+const NAMELESS: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "[anon_shmem:"];
+
+impl Memory {
+    /// Reads how much memory a process has (proc_pid_smaps(5)). If the process is ending, only its status tells. That
+    /// counts a page for each process that has it.
+    pub(super) fn of(base: &Path, status: &str) -> Self {
+        let Ok(rollup) = fs::read_to_string(base.join("smaps_rollup")) else {
+            return Self::from(status, ["RssAnon:", "RssFile:", "RssShmem:"]);
+        };
+        let memory = Self::from(&rollup, ["Anonymous:", "Pss_File:", "Pss_Shmem:"]);
+        if memory.shared_bytes == 0 {
+            return memory;
+        }
+        let each = bounded::text(base.join("smaps")).unwrap_or_default();
+        Self { nameless_bytes: nameless(&each).min(memory.shared_bytes), ..memory }
+    }
+
+    fn from(text: &str, names: [&str; 3]) -> Self {
+        let [own_bytes, file_bytes, shared_bytes] = names.map(|name| kibibytes(text, name));
+        Self { own_bytes, file_bytes, shared_bytes, nameless_bytes: 0 }
+    }
+
+    /// How many bytes the process needs at a target.
+    pub(in crate::preflight) fn total(&self) -> u64 {
+        self.own_bytes + self.file_bytes + self.shared_bytes
+    }
+}
+
+/// The process's share of mapped shared memory without a file, in bytes.
+fn nameless(smaps: &str) -> u64 {
+    let (mut total, mut counts) = (0, false);
+    for line in smaps.lines() {
+        if line.starts_with("Pss:") {
+            total += if counts { kibibytes(line, "Pss:") } else { 0 };
+        } else if !line.split(' ').next().unwrap_or_default().ends_with(':') {
+            let name = line.splitn(6, ' ').nth(5).unwrap_or_default().trim_start();
+            counts = NAMELESS.iter().any(|start| name.starts_with(start));
+        }
+    }
+    total
+}
+
+/// The container's limit of memory in bytes. `dir` is its cgroup in the hierarchy that has the freezer.
+pub(in crate::preflight) fn limit(init: i32, dir: &Path) -> io::Result<Option<u64>> {
+    let v2 = dir.join("memory.max");
+    let file = if v2.exists() { Some(v2) } else { v1_limit(init)? };
+    let Some(file) = file else { return Ok(None) };
+    // The text `max` is no number, and means that there is no limit.
+    Ok(fs::read_to_string(file)?.trim().parse().ok())
+}
+
+/// The file with a process's limit, on a machine with a memory hierarchy of cgroup v1 (cgroups(7)).
+fn v1_limit(pid: i32) -> io::Result<Option<PathBuf>> {
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+    Ok(v1_dir(&groups, &mounts).map(|dir| dir.join("memory.limit_in_bytes")))
+}
+
+fn v1_dir(groups: &str, mounts: &str) -> Option<PathBuf> {
+    let has_memory = |list: &str| list.split(',').any(|controller| controller == "memory");
+    let group = groups.lines().find_map(|line| {
+        let mut parts = line.splitn(3, ':').skip(1);
+        parts.next().filter(|controllers| has_memory(controllers))?;
+        parts.next()
+    })?;
+    mounts.lines().find_map(|line| {
+        let (left, right) = line.split_once(" - ")?;
+        let mut kind = right.split(' ');
+        (kind.next()? == "cgroup" && has_memory(kind.nth(1)?)).then_some(())?;
+        let mut left = left.split(' ').skip(3);
+        let (root, point) = (left.next()?, left.next()?);
+        Some(Path::new(point).join(Path::new(group).strip_prefix(root).ok()?))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    const ROLLUP: &str = "5606-7fff ---p 00000000 00:00 0    [rollup]\nRss:  900 kB\nPss:  328 kB\n\
+        Pss_Anon:   60 kB\nPss_File:  212 kB\nPss_Shmem:  16 kB\nAnonymous:  116 kB\n";
+
+    #[test]
+    fn own_pages_count_wholly_and_others_by_share() {
+        let memory = Memory::from(ROLLUP, ["Anonymous:", "Pss_File:", "Pss_Shmem:"]);
+        let kib =
+            [memory.own_bytes, memory.file_bytes, memory.shared_bytes, memory.total()].map(|b| b / 1024);
+        assert_eq!(kib, [116, 212, 16, 344]);
+    }
+
+    #[test]
+    fn shared_memory_without_a_file() {
+        let smaps = "7f00-7f01 rw-s 00000000 00:01 1026   /dev/zero (deleted)\nSize: 9 kB\nPss:  8 kB\n\
+            Pss_Dirty:  8 kB\nVmFlags: rd wr sh\n\
+            7f01-7f02 rw-s 00000000 00:41 3   /dev/shm/x\nPss:  16 kB\n\
+            7f02-7f03 rw-p 00000000 00:00 0 \nPss:  32 kB\n\
+            7f03-7f04 rw-s 00000000 00:01 7   /memfd:jit (deleted)\nPss:  64 kB\n\
+            7f04-7f05 rw-s 00000000 00:01 8   /SYSV0000162e (deleted)\nPss:  128 kB\n";
+        assert_eq!(nameless(smaps), (8 + 64 + 128) * 1024);
+    }
+
+    #[test]
+    fn a_page_that_a_fork_shares_is_counted_for_each() {
+        let script =
+            "x=$(head -c 16777216 /dev/zero | tr '\\0' x); exec 3<&0; (read y <&3) & echo $!; read y; wait";
+        let mut parent = Command::new("bash")
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut line = String::new();
+        BufReader::new(parent.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        let own = |pid: &str| Memory::of(Path::new(&format!("/proc/{pid}")), "").own_bytes;
+        let (ours, its) = (own(&parent.id().to_string()), own(line.trim()));
+        drop(parent.stdin.take());
+        parent.wait().unwrap();
+        assert!(ours >= 16 << 20 && its >= 16 << 20, "{ours} and {its}");
+    }
+
+    #[test]
+    fn where_a_limit_is() {
+        let mounts = "33 31 0:30 / /sys/fs/cgroup/cpu rw,relatime - cgroup cgroup rw,cpu\n\
+            35 31 0:32 /up /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory\n";
+        let dir = |groups| v1_dir(groups, mounts);
+        let expected = Some(PathBuf::from("/sys/fs/cgroup/memory/dray/web-0"));
+        assert_eq!(dir("5:freezer:/dray/web-0\n4:memory:/up/dray/web-0\n0::/\n"), expected);
+        assert_eq!(dir("0::/dray/web-0\n"), None);
+        let here = tempfile::tempdir().unwrap();
+        let limit = |text: &str| {
+            fs::write(here.path().join("memory.max"), text).unwrap();
+            limit(1, here.path()).unwrap()
+        };
+        assert_eq!((limit("1048576\n"), limit("max\n")), (Some(1 << 20), None));
+    }
+}

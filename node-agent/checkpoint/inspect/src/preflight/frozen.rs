@@ -1,0 +1,40 @@
+//! The last look at a container, when it has just been frozen.
+//!
+//! The container stands still meanwhile. So this looks only for what comes and goes within moments, and what CRIU wouldn't refuse
+//! at once: a command of `exec`, shared memory, and an open database.
+
+use std::fs;
+
+use procfs::FromRead as _;
+use procfs::process::Stat;
+
+use super::report::{Blocker, Condition};
+use super::{database, facts};
+use checkpoint_memory::dirty::process::sharing;
+use checkpoint_process::freezer::{Freezer, FreezerError};
+
+/// Why a frozen container must not be dumped at this moment.
+///
+/// # Errors
+/// When the container's processes can't be listed.
+pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, FreezerError> {
+    let pids = freezer.pids()?;
+    let has_entered = |pid: &&i32| {
+        **pid != init
+            && Stat::from_file(format!("/proc/{pid}/stat")).is_ok_and(|stat| !pids.contains(&stat.ppid))
+    };
+    if let Some(pid) = pids.iter().find(has_entered) {
+        return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
+    }
+    let shares = sharing(&pids).pop_last().map(|pid| (pid, Condition::SharedMemory));
+    let found = shares.or_else(|| pids.iter().find_map(|pid| Some((*pid, open_database(*pid)?))));
+    Ok(found.map(|(pid, condition)| Blocker::Process { process: facts::name(pid), condition }))
+}
+
+fn open_database(pid: i32) -> Option<Condition> {
+    fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().find_map(|entry| {
+        let (fd, path) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
+        let is_database = database::would_break(pid, fd, &fs::metadata(&path).ok()?);
+        is_database.then(|| Condition::Database(fs::read_link(path).unwrap_or_default()))
+    })
+}

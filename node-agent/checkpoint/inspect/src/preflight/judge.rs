@@ -1,0 +1,278 @@
+//! Decides from the facts what prevents a move. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use super::diag::UnixSocket;
+use super::facts::{Descriptor, Device, Facts, Mapping, Mount, Process, SocketFacts};
+use super::report::{Blocker, Condition, Object};
+use crate::spec::GHOST_BYTES;
+use checkpoint_fixups::locks;
+pub(super) use conditions::QUEUED_SIGNALS_MAX;
+
+mod conditions;
+
+/// The highest number of a pseudoterminal that CRIU carries.
+const TERMINAL_NUMBER_MAX: u64 = 1000;
+/// The name of all memory of memfd_secret(2).
+const SECRET_MEMORY: &str = "/secretmem (deleted)";
+
+/// The obstacles to a move. `provided` are the mount points that a restore will provide.
+pub(super) fn judge(facts: &Facts, provided: &[PathBuf]) -> Vec<Blocker> {
+    // Such an init doesn't show the container's mounts, so that every file would seem to be outside.
+    if facts.root != Path::new("/") {
+        let condition = Condition::ChangedRoot(facts.root.clone());
+        return vec![Blocker::Process { process: facts.init.name.clone(), condition }];
+    }
+    let mut blockers = mounts(&facts.mounts, provided);
+    let members: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
+    let inside: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
+    let open: BTreeSet<u64> = sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
+    for one in &facts.processes {
+        blockers.extend(process(one, &facts.init, &members));
+        blockers.extend(conditions::conditions(one, facts));
+        blockers.extend(one.descriptors.iter().filter_map(|fd| descriptor(one, fd, &inside)));
+        blockers.extend(one.mappings.iter().filter_map(|mapping| mapped(one, mapping)));
+    }
+    blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| outside_peer(of, fd, facts, &open)));
+    blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| not_accepted(of, fd, facts)));
+    blockers.extend(locked(facts, &members));
+    blockers.extend(over_limit(facts));
+    blockers
+}
+
+/// Whether the restored container would have more memory than its limit. Mapped files don't count: the kernel gives up
+/// their pages first.
+fn over_limit(facts: &Facts) -> Option<Blocker> {
+    let limit = facts.limit_bytes?;
+    let of = |process: &Process| process.memory.own_bytes + process.memory.shared_bytes;
+    let needed = facts.processes.iter().map(of).sum::<u64>();
+    (needed > limit).then_some(Blocker::OverLimit { needed, limit })
+}
+
+/// The types of file systems that CRIU mounts again by itself.
+const OWN_MOUNTS: [&str; 7] = ["proc", "sysfs", "devpts", "mqueue", "tmpfs", "cgroup", "cgroup2"];
+
+fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
+    let is_provided = |mount: &&Mount| mount.point == Path::new("/") || provided.contains(&mount.point);
+    // If a file system is provided, CRIU also makes its other mounts from it.
+    let devices: BTreeSet<&str> =
+        mounted.iter().filter(is_provided).map(|mount| mount.device.as_str()).collect();
+    let foreign = |mount: &&Mount| {
+        !devices.contains(mount.device.as_str()) && !OWN_MOUNTS.contains(&mount.kind.as_str())
+    };
+    let blocker = |mount: &Mount| Blocker::Mount { path: mount.point.clone(), kind: mount.kind.clone() };
+    mounted.iter().filter(foreign).map(blocker).collect()
+}
+
+fn process(process: &Process, init: &Process, members: &BTreeSet<i32>) -> Vec<Blocker> {
+    let name = || process.name.clone();
+    let mut blockers = Vec::new();
+    if process.tracer != 0 && !members.contains(&process.tracer) {
+        blockers.push(Blocker::Traced { process: name(), by: process.tracer });
+    }
+    // The init's parent is always outside of the container.
+    let born_inside = process.pid == init.pid || members.contains(&process.parent);
+    if !born_inside || process.session == 0 {
+        blockers.push(Blocker::Entered { process: name() });
+    }
+    // The kernel takes the namespaces of a process that is ending. Such a process is no obstacle.
+    if !process.namespaces.contains_key("net") {
+        return blockers;
+    }
+    let other = |kind: &&String| process.namespaces.get(*kind) != init.namespaces.get(*kind);
+    let own = init.namespaces.keys().filter(other);
+    blockers.extend(own.map(|kind| Blocker::Namespace { process: name(), kind: kind.clone() }));
+    blockers
+}
+
+fn descriptor(process: &Process, fd: &Descriptor, inside: &BTreeSet<u64>) -> Option<Blocker> {
+    let name = || process.name.clone();
+    if let Some(object) = unsupported(fd) {
+        return Some(Blocker::Descriptor { process: name(), fd: fd.fd, object });
+    }
+    // A memory file (memfd) is on a mount that belongs to the kernel.
+    if !fd.link.starts_with('/') || fd.link.starts_with("/memfd:") {
+        return None;
+    }
+    if !inside.contains(&fd.mount) {
+        return Some(Blocker::OutsideFile { process: name(), fd: fd.fd, path: PathBuf::from(&fd.link) });
+    }
+    if fd.is_replaced {
+        return Some(Blocker::Replaced {
+            process: name(),
+            path: fd.link.trim_end_matches(" (deleted)").into(),
+        });
+    }
+    deleted(process, &fd.link, fd.deleted_bytes)
+}
+
+/// The kinds of nameless kernel objects that CRIU can make again.
+const CARRIED: [&str; 7] = ["eventfd", "eventpoll", "inotify", "signalfd", "timerfd", "fanotify", "pidfd"];
+
+/// The object behind a descriptor, if CRIU can't carry it.
+fn unsupported(fd: &Descriptor) -> Option<Object> {
+    if fd.is_semaphore {
+        return Some(Object::Semaphore);
+    }
+    if fd.link.starts_with("pipe:") && fd.flags & libc::O_DIRECT != 0 {
+        return Some(Object::PacketPipe);
+    }
+    if fd.is_unread_netlink {
+        return Some(Object::UnreadNetlink);
+    }
+    if fd.is_message_queue {
+        return Some(Object::MessageQueue { name: fd.link.clone() });
+    }
+    if fd.link == SECRET_MEMORY {
+        return Some(Object::SecretMemory);
+    }
+    if let Some(number) = fd.terminal.filter(|number| *number > TERMINAL_NUMBER_MAX) {
+        return Some(Object::Terminal { number });
+    }
+    if let Some(kind) = kernel_object(&fd.link) {
+        return (!CARRIED.contains(&kind)).then(|| Object::Kernel { kind: kind.to_owned() });
+    }
+    match (fd.socket, fd.device) {
+        // An MPTCP socket also has a protocol on top of TCP, but its own message is more useful.
+        (Some(SocketFacts { family, kind, protocol, .. }), _)
+            if !is_carried_socket(family, kind, protocol) =>
+        {
+            Some(Object::Socket { family, kind, protocol })
+        }
+        (Some(SocketFacts { is_layered: true, .. }), _) => Some(Object::Layered),
+        (None, Some(device)) if !is_carried_device(device) => Some(Object::Device { path: fd.link.clone() }),
+        (Some(_) | None, _) => None,
+    }
+}
+
+/// The kind of a nameless kernel object: `io_uring` for `anon_inode:[io_uring]`.
+fn kernel_object(link: &str) -> Option<&str> {
+    Some(link.strip_prefix("anon_inode:")?.trim_matches(['[', ']']))
+}
+
+/// Whether CRIU can carry a socket of this kind.
+fn is_carried_socket(family: i32, kind: i32, protocol: i32) -> bool {
+    match family {
+        libc::AF_UNIX | libc::AF_NETLINK | libc::AF_PACKET => true,
+        libc::AF_INET | libc::AF_INET6 => {
+            kind == libc::SOCK_RAW
+                || [libc::IPPROTO_TCP, libc::IPPROTO_UDP, libc::IPPROTO_UDPLITE].contains(&protocol)
+        }
+        _ => false,
+    }
+}
+
+/// Whether CRIU can open a device again. It can for memory devices, terminals, and TUN/TAP (the kernel's devices.txt).
+fn is_carried_device(device: Device) -> bool {
+    let Device { block, major, minor } = device;
+    let terminal = match major {
+        // Numbers below 64 are virtual consoles. Serial ports come after them.
+        4 => minor < 64,
+        5 | 136..=143 => true,
+        _ => false,
+    };
+    !block && (major == 1 || terminal || (major, minor) == (10, 200))
+}
+
+fn deleted(process: &Process, link: &str, bytes: Option<u64>) -> Option<Blocker> {
+    let limit_bytes = u64::from(GHOST_BYTES);
+    let path = PathBuf::from(link.strip_suffix(" (deleted)").unwrap_or(link));
+    let bytes = bytes.filter(|bytes| *bytes > limit_bytes)?;
+    Some(Blocker::Deleted { process: process.name.clone(), path, bytes, limit_bytes })
+}
+
+/// The names of shared memory that the kernel shows as deleted files.
+const SHARED_MEMORY: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "/[aio]"];
+
+fn is_shared_memory(link: &str) -> bool {
+    SHARED_MEMORY.iter().any(|name| link.starts_with(name))
+}
+
+/// The size of all deleted files that are in use. Each file counts once.
+pub(super) fn ghost_bytes(processes: &[Process]) -> u64 {
+    let open = processes.iter().flat_map(|process| &process.descriptors);
+    let mapped = processes.iter().flat_map(|process| &process.mappings);
+    let files = open.map(|fd| (&fd.link, fd.deleted_bytes)).chain(mapped.map(|m| (&m.link, m.deleted_bytes)));
+    let ghosts = files.filter(|(link, _)| !is_shared_memory(link));
+    ghosts.filter_map(|(link, bytes)| Some((link, bytes?))).collect::<BTreeMap<_, _>>().into_values().sum()
+}
+
+fn mapped(process: &Process, mapping: &Mapping) -> Option<Blocker> {
+    let refused = |object| Some(Blocker::Mapped { process: process.name.clone(), object });
+    if is_shared_memory(&mapping.link) {
+        return None;
+    }
+    if let Some(kind) = kernel_object(&mapping.link) {
+        return refused(Object::Kernel { kind: kind.to_owned() });
+    }
+    if mapping.link == SECRET_MEMORY {
+        return refused(Object::SecretMemory);
+    }
+    // CRIU carries the mapped ring of a packet socket.
+    let is_ring = |fd: &Descriptor| {
+        fd.link == mapping.link && fd.socket.is_some_and(|socket| socket.family == libc::AF_PACKET)
+    };
+    if mapping.link.starts_with("socket:") && !process.descriptors.iter().any(is_ring) {
+        return refused(Object::TcpSocket);
+    }
+    match mapping.device {
+        Some(device) if device.major != 1 => refused(Object::Device { path: mapping.link.clone() }),
+        Some(_) => None,
+        // The descriptor of this file has been reported already.
+        None if process.descriptors.iter().any(|fd| fd.link == mapping.link) => None,
+        None => deleted(process, &mapping.link, mapping.deleted_bytes),
+    }
+}
+
+/// All descriptors that are sockets, with their processes.
+fn sockets(processes: &[Process]) -> impl Iterator<Item = (&Process, &Descriptor)> {
+    let all = processes.iter().flat_map(|process| process.descriptors.iter().map(move |fd| (process, fd)));
+    all.filter(|(_, fd)| fd.socket.is_some())
+}
+
+/// Whether the other end of a Unix socket is outside of the container. `open` has the inodes of all sockets that the
+/// container's processes have open.
+fn outside_peer(process: &Process, fd: &Descriptor, facts: &Facts, open: &BTreeSet<u64>) -> Option<Blocker> {
+    let socket = facts.unix.get(&fd.file.1)?;
+    let peer = socket.peer.filter(|peer| !open.contains(peer))?;
+    // The socket waits to be accepted. If a process of the container listens there, both ends are inside.
+    let is_listener =
+        |(inode, other): (&u64, &UnixSocket)| open.contains(inode) && other.waiting.contains(&fd.file.1);
+    if peer == 0 && facts.unix.iter().any(is_listener) {
+        return None;
+    }
+    let address = socket.name.clone().or_else(|| facts.unix.get(&peer)?.name.clone());
+    Some(Blocker::OutsidePeer { process: process.name.clone(), fd: fd.fd, address })
+}
+
+fn not_accepted(process: &Process, fd: &Descriptor, facts: &Facts) -> Option<Blocker> {
+    let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.file.1)?;
+    let (address, connections) = (waiting.address, waiting.connections);
+    Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
+}
+
+/// The files that processes of the container have open, and processes outside of it have locked.
+///
+/// A lock can belong to the container although the kernel names another process for it. A lock by flock(2) belongs to the
+/// open file. The process that took it may have ended, and its children still have the file.
+fn locked(facts: &Facts, members: &BTreeSet<i32>) -> Vec<Blocker> {
+    let fds = facts.processes.iter().flat_map(|process| &process.descriptors);
+    let own: BTreeSet<&locks::Entry> = fds.flat_map(|fd| &fd.locks).collect();
+    let is_foreign =
+        |lock: &&locks::Entry| lock.holder > 0 && !members.contains(&lock.holder) && !own.contains(lock);
+    let foreign = facts.locks.iter().filter(is_foreign);
+    let opener = |file| {
+        let all = facts.processes.iter().flat_map(|one| one.descriptors.iter().map(move |fd| (one, fd)));
+        all.clone().find(|(_, fd)| fd.file == file)
+    };
+    let blocker = |(process, fd): (&Process, &Descriptor), by| Blocker::Locked {
+        process: process.name.clone(),
+        path: PathBuf::from(&fd.link),
+        by,
+    };
+    foreign.filter_map(|lock| Some(blocker(opener(lock.file)?, lock.holder))).collect()
+}
+
+#[cfg(test)]
+mod tests;

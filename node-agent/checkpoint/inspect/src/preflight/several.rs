@@ -1,0 +1,80 @@
+//! What preflight adds for a task with several containers.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::PathBuf;
+
+use super::report::{Blocker, Report};
+use super::{PreflightError, diag};
+use checkpoint_process::freezer::{Freezer, FreezerError};
+
+impl Report {
+    /// Adds what was found out about one container to the report of its task.
+    pub fn add(&mut self, container: &str, other: Report) {
+        let named =
+            |blocker| Blocker::InContainer { container: container.to_owned(), blocker: Box::new(blocker) };
+        self.blockers.extend(other.blockers.into_iter().map(named));
+        self.processes += other.processes;
+        self.resident_bytes += other.resident_bytes;
+        self.shared_bytes += other.shared_bytes;
+        self.huge_bytes += other.huge_bytes;
+        self.ghost_bytes += other.ghost_bytes;
+        self.deferring.extend(other.deferring);
+        self.bits32 = self.bits32.take().or(other.bits32);
+    }
+}
+
+/// Finds a pipe or a deleted file that two containers have open. No CRIU would notice, because each sees one container only.
+///
+/// # Errors
+/// When the processes of a container can't be listed.
+pub fn open_twice<'a>(
+    containers: impl Iterator<Item = &'a Freezer>,
+) -> Result<Option<Blocker>, FreezerError> {
+    let mut openers = BTreeMap::new();
+    for (number, freezer) in containers.enumerate() {
+        for (inode, path) in freezer.pids()?.into_iter().flat_map(copied_by_criu) {
+            if *openers.entry(inode).or_insert(number) != number {
+                return Ok(Some(Blocker::OpenTwice { path }));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a Unix socket connects two containers, which share the network of `init`. Such a connection may be gone in a moment.
+///
+/// # Errors
+/// When the processes or the sockets can't be listed.
+pub fn are_connected<'a>(
+    init: i32,
+    containers: impl Iterator<Item = &'a Freezer>,
+) -> Result<bool, PreflightError> {
+    let mut owners = BTreeMap::new();
+    for (number, freezer) in containers.enumerate() {
+        let files =
+            freezer.pids()?.into_iter().flat_map(descriptors).filter_map(|fd| fs::metadata(fd.path()).ok());
+        owners.extend(files.filter(|file| file.file_type().is_socket()).map(|socket| (socket.ino(), number)));
+    }
+    let sockets = diag::unix_sockets(init).map_err(|cause| PreflightError::Init { init, cause })?;
+    let mut pairs = sockets.iter().flat_map(|(inode, socket)| {
+        socket.peer.iter().chain(&socket.waiting).map(move |other| (inode, other))
+    });
+    Ok(pairs
+        .any(|(one, other)| owners.get(one).zip(owners.get(other)).is_some_and(|(one, other)| one != other)))
+}
+
+fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
+}
+
+/// The open files of a process whose contents go into CRIU's images, each with its device and inode.
+fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
+    descriptors(pid).filter_map(|fd| {
+        let is_copied =
+            |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
+        let file = fs::metadata(fd.path()).ok().filter(is_copied)?;
+        Some(((file.dev(), file.ino()), fs::read_link(fd.path()).ok()?))
+    })
+}

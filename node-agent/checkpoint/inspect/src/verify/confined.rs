@@ -1,0 +1,155 @@
+//! Checks that restored processes are within what this node grants to their container. No word of the source counts here.
+//!
+//! [`crate::guard`] has checked CRIU's images. This asks the kernel what CRIU has made of them, so that a forged image gains nothing
+//! if the guard and CRIU read it differently.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use super::container::{Container, Fields, ProcDir, Process, look_at_each};
+use super::snapshot::Snapshot;
+use crate::guard::Grant;
+use crate::spec::MountSource;
+
+/// The namespaces that all processes of a container share with each other, and none with the node.
+const NAMESPACES: [&str; 7] = ["ns/user", "ns/mnt", "ns/pid", "ns/net", "ns/ipc", "ns/uts", "ns/cgroup"];
+
+const CAPABILITY_SETS: [&str; 5] = ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"];
+
+/// Says what the container has beyond its grant, if it has anything.
+pub(super) fn excess(
+    container: &Container,
+    grant: &Grant,
+    mounts: &[MountSource],
+) -> io::Result<Option<String>> {
+    let init = ProcDir::of(container.init)?;
+    let (own, ours) = (namespaces(&init)?, namespaces(&ProcDir::of(std::process::id().cast_signed())?)?);
+    if let Some(shared) = own.iter().find(|namespace| ours.contains(namespace)) {
+        return Ok(Some(format!("it is in the node's namespace {shared}")));
+    }
+    if [&container.users, &container.groups]
+        .iter()
+        .any(|map| map.0.iter().any(|range| !grant.ids.contains(range)))
+    {
+        return Ok(Some("it has ids of others".to_owned()));
+    }
+    let of_process = |process: &Process, _: &mut Snapshot| {
+        let found = of_process(&ProcDir::of(process.pid)?, &own, grant)?;
+        Ok(found.map(|excess| format!("process {} {excess}", process.id)))
+    };
+    let of_processes = look_at_each(&container.processes, &mut Snapshot::default(), of_process)?;
+    let mountinfo = init.read("mountinfo")?;
+    Ok(of_processes.into_iter().flatten().next().or_else(|| of_mounts(&mountinfo, grant, mounts)))
+}
+
+fn namespaces(dir: &ProcDir) -> io::Result<Vec<String>> {
+    NAMESPACES.iter().map(|name| dir.link(name)).collect()
+}
+
+fn of_process(dir: &ProcDir, containers: &[String], grant: &Grant) -> io::Result<Option<&'static str>> {
+    if namespaces(dir)? != containers {
+        return Ok(Some("is outside of the container's namespaces"));
+    }
+    let threads = dir.below("task")?.numbers()?.into_iter();
+    let found = threads.map(|tid| Ok(of_thread(&Fields::of(&ProcDir::of(tid)?.read("status")?), grant)));
+    found.filter_map(io::Result::transpose).next().transpose()
+}
+
+fn of_thread(status: &Fields<'_>, grant: &Grant) -> Option<&'static str> {
+    let is_granted = |id: u32| grant.ids.iter().any(|&[_, first, count]| id.wrapping_sub(first) < count);
+    let mut ids =
+        ["Uid", "Gid", "Groups"].into_iter().flat_map(|name| status.get(name).split_ascii_whitespace());
+    if !ids.all(|id| id.parse().is_ok_and(is_granted)) {
+        Some("has a user or group of the node")
+    } else if !CAPABILITY_SETS
+        .iter()
+        .all(|set| status.bits(set).is_ok_and(|bits| bits & !grant.capabilities == 0))
+    {
+        Some("has capabilities that the container wasn't given")
+    } else if grant.no_new_privileges && status.get("NoNewPrivs") != "1" {
+        Some("may gain privileges")
+    } else if (status.innermost("Seccomp_filters") as usize) < grant.filters.len() {
+        Some("lacks a seccomp filter")
+    } else {
+        None
+    }
+}
+
+fn of_mounts(mountinfo: &str, grant: &Grant, given: &[MountSource]) -> Option<String> {
+    // Of several mounts at one place, the last is on top.
+    let mounted: BTreeMap<String, &str> =
+        mounts(mountinfo).map(|(point, options)| (unescaped(point), options)).collect();
+    let options = |path: &Path| path.to_str().and_then(|path| mounted.get(path));
+    let root = Path::new("/");
+    let is_known = |path: &Path| {
+        path == root
+            || given.iter().any(|mount| mount.path == path)
+            || grant.kernel_mounts.keys().any(|kernels| path.starts_with(kernels))
+    };
+    let unknown = mounted.keys().find(|point| !is_known(Path::new(point)));
+    let mut read_only =
+        grant.read_only_paths.iter().map(Path::new).chain(grant.read_only_root.then_some(root));
+    let writable = read_only.find(|path| !options(path).is_some_and(|options| options.starts_with("ro")));
+    let visible = grant.masked_paths.iter().find(|path| options(path).is_none());
+    (unknown.map(|point| format!("it has a mount at {point:?}")))
+        .or_else(|| writable.map(|path| format!("it may write to {}", path.display())))
+        .or_else(|| visible.map(|path| format!("it sees {}", path.display())))
+}
+
+/// The point and the options of each mount (proc_pid_mountinfo(5)).
+pub(super) fn mounts(mountinfo: &str) -> impl Iterator<Item = (&str, &str)> {
+    mountinfo
+        .lines()
+        .map(|line| line.split(' ').skip(4))
+        .filter_map(|mut fields| fields.next().zip(fields.next()))
+}
+
+fn unescaped(point: &str) -> String {
+    point.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::guard::KernelMount;
+
+    fn grant() -> Grant {
+        Grant {
+            ids: vec![[0, 1000, 10]],
+            capabilities: 3,
+            no_new_privileges: true,
+            filters: vec![Vec::new(); 2],
+            kernel_mounts: [("/proc".into(), KernelMount { kind: "proc".into(), attributes: 0 })].into(),
+            read_only_paths: ["/proc/sys".into()].into(),
+            masked_paths: ["/proc/keys".into()].into(),
+            ..Grant::default()
+        }
+    }
+
+    #[test]
+    fn a_thread_has_no_more_than_is_granted() {
+        let within = "Uid:\t1000\t1009\nCapInh:0\nCapPrm:3\nCapEff:1\nCapBnd:3\nCapAmb:0\nNoNewPrivs:1\nSeccomp_filters:2";
+        let check = |first: &str| of_thread(&Fields::of(&format!("{first}\n{within}")), &grant());
+        assert_eq!(check("Seccomp_filters:3"), None);
+        for beyond in
+            ["Uid:\t1000\t0", "Groups:1010", "CapBnd:7", "CapAmb:", "NoNewPrivs:0", "Seccomp_filters:1"]
+        {
+            assert!(check(beyond).is_some(), "{beyond}");
+        }
+    }
+
+    #[test]
+    fn mounts_are_those_that_are_granted() {
+        let given = [MountSource { path: "/my data".into(), source: "/x".into() }];
+        let check = |mounts: &str| {
+            let mountinfo: String =
+                mounts.split(", ").map(|mount| format!("1 1 0:1 / {mount} - x x rw\n")).collect();
+            of_mounts(&mountinfo, &grant(), &given).unwrap_or_default()
+        };
+        assert_eq!(check("/ rw, /my\\040data rw, /proc rw, /proc/sys ro, /proc/keys rw"), "");
+        assert_eq!(check("/node rw, /proc/sys ro, /proc/keys rw"), "it has a mount at \"/node\"");
+        assert_eq!(check("/proc/sys ro, /proc/sys rw, /proc/keys rw"), "it may write to /proc/sys");
+        assert_eq!(check("/proc/sys ro"), "it sees /proc/keys");
+    }
+}

@@ -1,0 +1,236 @@
+//! Checksums of all memory of a frozen container, and of its deleted files and memfds, for `verify: contents`.
+//!
+//! The source computes them before CRIU has touched the processes, and they travel with the images. The target computes them
+//! from the restored processes, after the pager has filled in every page. So they cover the dirty page tracker, the transfer,
+//! CRIU and the pager alike. Files that have a name are checked with their tree or volume.
+
+use crate::manifest::CONTENTS_FILE;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::VerifyError;
+use super::container::{Container, ProcDir, Process, Side};
+use checkpoint_memory::dirty::maps::may_be_old_vdso;
+use checkpoint_memory::dirty::{PageBatch, ReadError, read_pages};
+use checkpoint_process::bounded;
+use checkpoint_process::checksums::{Checksums, for_each_extent};
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+
+/// The bits of a `pagemap` entry for a page that is in memory or in swap (the kernel's pagemap.rst).
+const PRESENT_OR_SWAPPED: u64 = 0b11 << 62;
+/// How much address space one read of `pagemap` covers.
+const PAGEMAP_STEP_BYTES: u64 = 32 << 20;
+
+/// The checksums of one container.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Contents {
+    sums: Checksums,
+    /// Process, start and end of the mappings that belong to the source's kernel. CRIU may rewrite them on the target.
+    skipped: Vec<(u32, u64, u64)>,
+}
+
+/// An entry of `/proc/PID/smaps` (proc_pid_smaps(5)).
+#[derive(Debug, PartialEq, Eq)]
+struct Mapping<'a> {
+    span: Span,
+    permissions: &'a str,
+    offset: u64,
+    has_file: bool,
+    name: &'a str,
+    flags: &'a str,
+    /// Whether any of its pages is in memory or in swap. Runtimes reserve terabytes that have none.
+    is_populated: bool,
+}
+
+/// The state of one pass over a container.
+struct Pass<'a> {
+    side: Side,
+    contents: &'a mut Contents,
+    /// Device, inode, offset and length of what has been read of nameless files. Many processes may share them.
+    seen: BTreeSet<[u64; 4]>,
+}
+
+impl Contents {
+    /// Reads everything in a container whose threads are all stopped.
+    pub(super) fn of_source(container: &Container) -> io::Result<Self> {
+        Self::default().read(container)
+    }
+
+    pub(super) fn write(&self, images: &Path) -> io::Result<()> {
+        fs::write(images.join(CONTENTS_FILE), serde_json::to_vec(self)?)
+    }
+
+    /// Compares a restored container with the checksums among its images, if there are any.
+    pub(super) fn verify(container: &Container, images: &Path) -> Result<(), VerifyError> {
+        if !has_contents(images) {
+            return Ok(());
+        }
+        let read = || Ok(serde_json::from_str(&bounded::text(images.join(CONTENTS_FILE))?)?);
+        let Self { sums, skipped } = read().map_err(VerifyError::Snapshot)?;
+        let here = Self { sums: Checksums::default(), skipped }.read(container).map_err(VerifyError::Look)?;
+        Ok(sums.compare(&here.sums)?)
+    }
+
+    fn read(mut self, container: &Container) -> io::Result<Self> {
+        let mut pass = Pass { side: container.side, contents: &mut self, seen: BTreeSet::new() };
+        for &process in &container.processes {
+            pass.memory(process)?;
+            pass.descriptors(process)?;
+        }
+        Ok(self)
+    }
+}
+
+/// Whether the restore of these images compares contents. The container must then have all its memory before `post-restore` ends.
+#[must_use]
+pub fn has_contents(images: &Path) -> bool {
+    images.join(CONTENTS_FILE).exists()
+}
+
+impl Pass<'_> {
+    fn memory(&mut self, process: Process) -> io::Result<()> {
+        let (name, pid) = (format!("the memory of process {}", process.id), process.pid);
+        self.contents.sums.describe(&name, String::new())?;
+        let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+        let mut pages = Ranges::new();
+        for mapping in parse(&bounded::text(format!("/proc/{pid}/smaps"))?) {
+            let Mapping { span, permissions, .. } = mapping;
+            let is_vdso = self.side == Side::Source && may_be_old_vdso(permissions, mapping.name, span);
+            if mapping.belongs_to_kernel() || is_vdso {
+                self.contents.skipped.push((process.id, span.start, span.end));
+            } else if permissions.ends_with('s') {
+                self.shared(&name, pid, &mapping)?;
+            } else {
+                if mapping.has_file && !mapping.has_flag("ht") {
+                    add_file_data(pid, &mapping, &mut pages)?;
+                }
+                if mapping.is_populated {
+                    add_populated(&pagemap, span, &mut pages)?;
+                }
+            }
+        }
+        let skipped = self.contents.skipped.iter().filter(|(id, ..)| *id == process.id);
+        skipped.for_each(|&(_, start, end)| pages.remove(Span { start, end }));
+        let mut add = |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
+        // Unreadable pages, such as those beyond the end of a file, count as zeros.
+        match read_pages(pid, &pages, &Ranges::new(), &mut add) {
+            Ok(_) => Ok(()),
+            Err(ReadError::Process { cause, .. } | ReadError::Sink(cause)) => Err(cause),
+        }
+    }
+
+    /// Shared memory is read through its file, because a process's page tables show only what that process has touched.
+    fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
+        let Mapping { span, offset, .. } = *mapping;
+        let Some(file) = self.open_nameless(&mapping.file_path(pid), offset, span.bytes())? else {
+            return Ok(());
+        };
+        self.contents.sums.add_file(name, &file, offset..offset.saturating_add(span.bytes()), span.start)
+    }
+
+    fn descriptors(&mut self, process: Process) -> io::Result<()> {
+        let mut fds = ProcDir::of(process.pid)?.below("fd")?.numbers()?;
+        fds.sort_unstable();
+        for fd in fds {
+            let Some(file) = self.open_nameless(&format!("/proc/{}/fd/{fd}", process.pid), 0, u64::MAX)?
+            else {
+                continue;
+            };
+            let name = format!("the deleted file or memfd at descriptor {fd} of process {}", process.id);
+            self.contents.sums.describe(&name, String::new())?;
+            self.contents.sums.add_file(&name, &file, 0..u64::MAX, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Opens a regular file that has no name, unless this part of it has been read already.
+    fn open_nameless(&mut self, path: &str, offset: u64, bytes: u64) -> io::Result<Option<File>> {
+        let found = fs::metadata(path)?;
+        let is_wanted = found.is_file() && found.nlink() == 0;
+        let is_new = is_wanted && self.seen.insert([found.dev(), found.ino(), offset, bytes]);
+        is_new.then(|| File::open(path)).transpose()
+    }
+}
+
+impl Mapping<'_> {
+    fn file_path(&self, pid: i32) -> String {
+        format!("/proc/{pid}/map_files/{:x}-{:x}", self.span.start, self.span.end)
+    }
+
+    /// The vDSO and its data, rings of aio(7), device memory, and pages that the kernel may drop at any time.
+    fn belongs_to_kernel(&self) -> bool {
+        ["[vdso]", "[vvar", "[vsyscall]", "[uprobes]", "/[aio]"]
+            .iter()
+            .any(|name| self.name.starts_with(name))
+            || ["io", "pf", "dp"].iter().any(|flag| self.has_flag(flag))
+    }
+
+    fn has_flag(&self, flag: &str) -> bool {
+        self.flags.split_ascii_whitespace().any(|other| other == flag)
+    }
+}
+
+/// Adds the pages of a private mapping that show data of its file. Reading the holes of a memfd or tmpfs file would allocate them,
+/// which can exceed the task's memory limit. A mapping may also reach terabytes beyond the end of its file.
+fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
+    let (span, offset, path) = (mapping.span, mapping.offset, mapping.file_path(pid));
+    if !fs::metadata(&path)?.is_file() {
+        return Ok(());
+    }
+    for_each_extent(&File::open(path)?, offset..offset.saturating_add(span.bytes()), |data| {
+        let (start, end) = (data.start - offset, data.end.next_multiple_of(PAGE_BYTES) - offset);
+        pages.insert(Span { start: span.start + start, end: span.start + end });
+        Ok(())
+    })
+}
+
+fn parse(smaps: &str) -> Vec<Mapping<'_>> {
+    const SIZES: [&str; 4] = ["Rss", "Swap", "Private_Hugetlb", "Shared_Hugetlb"];
+    let mut all: Vec<Mapping<'_>> = Vec::new();
+    for line in smaps.lines() {
+        if let Some(mapping) = parse_header(line) {
+            all.push(mapping);
+        } else if let Some(((key, value), last)) = line.split_once(':').zip(all.last_mut()) {
+            last.is_populated |= SIZES.contains(&key) && value.trim() != "0 kB";
+            last.flags = if key == "VmFlags" { value } else { last.flags };
+        }
+    }
+    all
+}
+
+/// Parses `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`.
+fn parse_header(line: &str) -> Option<Mapping<'_>> {
+    let (mut fields, hex) = (line.splitn(6, ' '), |digits| u64::from_str_radix(digits, 16).ok());
+    let (start, end) = fields.next()?.split_once('-')?;
+    Some(Mapping {
+        span: Span { start: hex(start)?, end: hex(end)? },
+        permissions: fields.next()?,
+        offset: hex(fields.next()?)?,
+        has_file: fields.next()? != "00:00",
+        name: fields.nth(1).unwrap_or_default().trim_start(),
+        flags: "",
+        is_populated: false,
+    })
+}
+
+/// Adds the pages of an anonymous mapping that are in memory or in swap. All others are zeros.
+fn add_populated(pagemap: &File, span: Span, pages: &mut Ranges) -> io::Result<()> {
+    let (mut start, mut entries) = (span.start, Vec::new());
+    while start < span.end {
+        let end = span.end.min(start + PAGEMAP_STEP_BYTES);
+        entries.resize(usize::try_from((end - start) / PAGE_BYTES * 8).unwrap_or(0), 0);
+        pagemap.read_exact_at(&mut entries, start / PAGE_BYTES * 8)?;
+        for (page, entry) in (start / PAGE_BYTES..).zip(entries.as_chunks::<8>().0) {
+            if u64::from_ne_bytes(*entry) & PRESENT_OR_SWAPPED != 0 {
+                pages.insert(Span { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES });
+            }
+        }
+        start = end;
+    }
+    Ok(())
+}

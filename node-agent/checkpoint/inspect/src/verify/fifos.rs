@@ -1,0 +1,57 @@
+//! A FIFO that has never had a writer, as runit and daemontools keep one. CRIU opens a writer for a moment, after which poll(2)
+//! says for ever that the input has ended. Only a reader that is opened later doesn't see that.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use rustix::event::PollFlags;
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
+
+use super::Row;
+use super::container::Container;
+use super::look::FIRST_DESCRIPTOR;
+use super::look::objects::{Holder, INPUT_IS_OPEN, events};
+use super::snapshot::{OBJECT, Snapshot, Subject};
+use checkpoint_process::inject::{InjectError, Visit, visit};
+
+/// Has each process open such FIFOs again, unless another descriptor leads there, too. Call this at `post-restore`.
+pub(super) fn open_again(had: &Snapshot, container: &Container) {
+    let is_named =
+        |subject| had.value(Row::Descriptors, subject, OBJECT).is_some_and(|path| path.starts_with('/'));
+    let shared = had.facts(Row::Descriptors).filter(|fact| fact.name == FIRST_DESCRIPTOR);
+    let shared: BTreeSet<&str> = shared.map(|fact| fact.value).collect();
+    for fact in had.facts(Row::Queues).filter(|fact| (fact.name, fact.value) == INPUT_IS_OPEN) {
+        if let Subject::Descriptor(process, fd) = fact.subject
+            && is_named(fact.subject)
+            && !shared.contains(Holder { process, fd }.to_string().as_str())
+        {
+            let _the_comparison_decides = replace(container, fact.subject, fd);
+        }
+    }
+}
+
+fn replace(container: &Container, subject: Subject, fd: i32) -> io::Result<()> {
+    let old = container.fetch(subject)?;
+    let (flags, was) = (fcntl_getfl(&old)?, fstat(&old)?);
+    let has_ended = events(old.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
+    if !has_ended || flags.contains(OFlags::ASYNC) {
+        return Ok(());
+    }
+    let number = u64::from(fd.cast_unsigned());
+    let errand = |visit: &mut Visit, page: u64| -> Result<(), InjectError> {
+        visit.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
+        let new = visit.call(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
+        let opened = visit.fetch(i32::try_from(new).unwrap_or(-1))?;
+        // The process is still root, and may have a `/proc` of its own making.
+        let is_same = fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
+        if is_same && fcntl_setfl(&opened, flags).is_ok() {
+            let closes =
+                visit.call(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
+            visit.call(libc::SYS_dup3, [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0])?;
+        }
+        visit.call(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
+    };
+    visit(container.pid_of(subject)?, |visit| visit.with_page(errand)).map_err(io::Error::other)
+}

@@ -1,0 +1,48 @@
+//! System V objects (sysvipc(7)). CRIU forgets that a segment is locked, or is to be removed when its last user has gone.
+
+use std::os::fd::AsFd;
+use std::{fs, io};
+
+use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
+
+use super::Row;
+use super::container::pidfd;
+use super::snapshot::{Fact, Snapshot, Subject};
+use checkpoint_process::sys::process::control_segment;
+
+/// The bits that a segment's mode has beside the permissions, what they mean, and the commands that set them.
+const MARKS: [(u32, &str, i32); 2] = [
+    (0o2000, "the locked System V segment", libc::SHM_LOCK),
+    (0o1000, "the removed System V segment", libc::IPC_RMID),
+];
+
+/// Moves the calling thread to the IPC and UTS namespaces of a process.
+pub(super) fn enter(pid: i32) -> io::Result<()> {
+    let kinds =
+        ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
+    Ok(move_into_thread_name_spaces(pidfd(pid)?.as_fd(), kinds)?)
+}
+
+/// Notes the objects of the namespace that this thread has entered.
+pub(super) fn note(into: &mut Snapshot) -> io::Result<()> {
+    for table in ["shm", "sem", "msg"] {
+        for line in fs::read_to_string(format!("/proc/sysvipc/{table}"))?.lines().skip(1) {
+            let [key, id, mode, size, ..] = line.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
+                continue;
+            };
+            let mode = u32::from_str_radix(mode, 8).map_err(io::Error::other)?;
+            let object = format!("key {key}, mode {:o}, size {size}", mode & 0o777);
+            into.note(Row::Namespaces, Subject::Container, format_args!("System V {table} {id}"), object);
+            for (_, name, _) in MARKS.iter().filter(|mark| mode & mark.0 != 0) {
+                into.note(Row::Namespaces, Subject::Container, name, id);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Marks a segment of the namespace that this thread has entered, if the fact is of such a mark.
+pub(super) fn give_back(fact: &Fact<'_>) -> io::Result<()> {
+    let mark = MARKS.iter().find(|mark| mark.1 == fact.name);
+    mark.map_or(Ok(()), |mark| control_segment(fact.numbers::<_, 1>()?[0], mark.2))
+}

@@ -1,0 +1,191 @@
+//! The mappings of a process (proc_pid_smaps(5)). The kernel splits and joins them as it likes, so neighbours that a program
+//! can't tell apart count as one.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, io};
+
+use crate::verify::Row;
+use crate::verify::container::{ProcDir, Process, Side};
+use crate::verify::snapshot::{Snapshot, Subject};
+use checkpoint_process::ranges::PAGE_BYTES;
+use checkpoint_process::vmas::{self, NAMES};
+
+/// The flags that a program sets and relies on, by mmap(2), mlock(2) and madvise(2). The others are the kernel's books, or belong to
+/// the tracking of pages.
+const COMPARED: &str = "rd wr ex ms gd lo sr rr dc ht wf dd hg nh mg";
+const GROWS_DOWN: u64 = 1 << 8;
+/// Of the mappings without a file, only the kernel's own have this flag (`de`), such as the vDSO.
+const NOT_EXPANDING: u64 = 1 << 18;
+
+/// The names of mapped files, by [`vmas::Mapping::path`]. The processes of a container mostly map the same files.
+#[derive(Default)]
+pub(super) struct Files(Mutex<BTreeMap<u64, Arc<str>>>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Mapping {
+    start: u64,
+    end: u64,
+    flags: u64,
+    /// The file, and the offset in it.
+    file: Option<(Arc<str>, u64)>,
+    /// Whether it is the vDSO, or another mapping that the kernel has made.
+    is_kernels: bool,
+}
+
+pub(super) fn note(side: Side, process: Process, files: &Files, into: &mut Snapshot) -> io::Result<()> {
+    let dir = ProcDir::of(process.pid)?;
+    let all = match vmas::list(process.pid) {
+        Ok(listed) => files.name(&listed, &dir)?,
+        Err(_no_shortcut) => Files::default().name(&parse(&dir.read("smaps")?), &dir)?,
+    };
+    for mapping in compared(side, all) {
+        into.note(
+            Row::Mappings,
+            Subject::Process(process.id),
+            format_args!("below {:x}", mapping.end),
+            &mapping,
+        );
+    }
+    Ok(())
+}
+
+impl Files {
+    fn name(&self, listed: &[vmas::Mapping], dir: &ProcDir) -> io::Result<Vec<Mapping>> {
+        let (mut names, compared) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), bits(COMPARED));
+        let named = |&vmas::Mapping { start, end, flags, offset_pages, path }: &vmas::Mapping| {
+            if path != 0 && !names.contains_key(&path) {
+                names.insert(path, last_part(&dir.mapped(&format!("map_files/{start:x}-{end:x}"))?).into());
+            }
+            let file = names.get(&path).map(|name| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
+            let is_kernels = path == 0 && flags & NOT_EXPANDING != 0;
+            Ok(Mapping { start, end, flags: flags & compared, file, is_kernels })
+        };
+        listed.iter().map(named).collect()
+    }
+}
+
+/// A file's name without its directory, which may be mounted at several places. CRIU makes a memfd of shared anonymous memory.
+fn last_part(path: &str) -> &str {
+    if path.starts_with("/memfd:") { ProcDir::DELETED } else { path.rsplit('/').next().unwrap_or(path) }
+}
+
+/// Each mapping begins with a line such as `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`, and ends with its flags.
+fn parse(smaps: &str) -> Vec<vmas::Mapping> {
+    let hex = |digits| u64::from_str_radix(digits, 16).ok();
+    let begin = |line| {
+        let mut fields = str::split(line, ' ');
+        let (start, end) = fields.next()?.split_once('-')?;
+        let (start, end, offset_pages) = (hex(start)?, hex(end)?, hex(fields.nth(1)?)? / PAGE_BYTES);
+        Some(vmas::Mapping {
+            start,
+            end,
+            flags: 0,
+            offset_pages,
+            path: if fields.next()? == "00:00" { 0 } else { end },
+        })
+    };
+    let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
+    let all =
+        smaps.lines().filter_map(begin).zip(flags).map(|(begun, flags)| vmas::Mapping { flags, ..begun });
+    // The page of `[vsyscall]` is at an address of the kernel's.
+    all.filter(|mapping| mapping.start.cast_signed() >= 0).collect()
+}
+
+fn bits(flags: &str) -> u64 {
+    let places =
+        flags.split_ascii_whitespace().filter_map(|flag| NAMES.iter().position(|known| *known == flag));
+    places.fold(0, |bits, place| bits | 1 << place)
+}
+
+/// The source leaves out the kernel's mappings, because the target's kernel may have others. The target lists them: a task keeps
+/// the vDSO of its first kernel as ordinary memory on other kernels, and CRIU makes it the real one again when the task returns.
+fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
+    all.retain(|mapping| side == Side::Target || !mapping.is_kernels);
+    all.dedup_by(|next, last| last.goes_on_with(next).then(|| last.end = next.end).is_some());
+    all
+}
+
+impl Mapping {
+    fn goes_on_with(&self, next: &Self) -> bool {
+        let file_at_end =
+            || self.file.clone().map(|(name, offset)| (name, offset.wrapping_add(self.end - self.start)));
+        (self.end, self.flags, self.is_kernels) == (next.start, next.flags, next.is_kernels)
+            && file_at_end() == next.file
+    }
+}
+
+impl fmt::Display for Mapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A stack grows when CRIU uses it.
+        match self.flags & GROWS_DOWN {
+            0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
+            _ => f.write_str("a stack")?,
+        }
+        let mut set = NAMES.iter().enumerate().filter(|(place, _)| self.flags >> place & 1 == 1);
+        set.try_for_each(|(_, flag)| f.write_str(" ").and(f.write_str(flag)))?;
+        self.file.iter().try_for_each(|(name, offset)| write!(f, " {name}+{offset:x}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn neighbours_are_joined_unless_a_program_can_tell_them_apart() {
+        let parts = [
+            ("rd", Some(0)),
+            ("rd", Some(0x1000)),
+            ("rd", Some(0x1000)),
+            ("rd", None),
+            ("rd", None),
+            ("rd wf", None),
+        ];
+        let all = (0..).step_by(0x1000).zip(parts).map(|(start, (flags, offset))| Mapping {
+            start,
+            end: start + 0x1000,
+            flags: bits(flags),
+            file: offset.map(|offset| ("a".into(), offset)),
+            is_kernels: false,
+        });
+        let said: Vec<_> = compared(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
+        assert_eq!(said, ["8K rd a+0", "4K rd a+1000", "8K rd", "4K rd wf"]);
+    }
+
+    #[test]
+    fn the_vdso_of_an_earlier_kernel_may_become_the_real_one_again() {
+        let said = |side, vdso_is_real| {
+            let all = [(0, "rd ex", vdso_is_real), (0x2000, "rd wr", false)];
+            let all = all.map(|(start, flags, is_kernels)| Mapping {
+                start,
+                end: start + 0x2000,
+                flags: bits(flags),
+                file: None,
+                is_kernels,
+            });
+            compared(side, all.into()).iter().map(Mapping::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(said(Side::Source, false), said(Side::Target, true));
+        assert_eq!(said(Side::Source, true), ["8K rd wr"]);
+    }
+
+    /// One node of a move may have the shortcut, and the other not.
+    #[test]
+    fn the_shortcut_says_what_smaps_says() {
+        let mut shell = Command::new("sh");
+        let mut shell =
+            shell.args(["-c", "echo; read x"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        shell.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let dir = ProcDir::of(shell.id().cast_signed()).unwrap();
+        let both = [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
+        let [quick, slow] = both.map(|listed| Files::default().name(&listed, &dir).unwrap());
+        let code = format!("rd ex {}+", last_part(&dir.mapped("exe").unwrap()));
+        shell.wait().unwrap();
+        assert_eq!(quick, slow);
+        assert!(quick.iter().any(|mapping| mapping.to_string().contains(&code)), "{quick:?}");
+    }
+}

@@ -1,0 +1,166 @@
+//! What a socket is, whom it talks to, and what waits in it.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::event::PollFlags;
+use rustix::io::ioctl_fionread;
+use rustix::net::{getpeername, getsockname};
+
+use super::objects::{Object, Surroundings, UNREAD_BYTES, events};
+use crate::verify::container::Side;
+use crate::verify::options::{self, Socket};
+use crate::verify::snapshot::{Snapshot, Subject, words};
+use crate::verify::{Row, multicast, peers, socket_files};
+use checkpoint_fixups::sockets::is_within_task;
+use checkpoint_process::sys::{socket, unacknowledged_bytes};
+
+const KIND: &str = "family, type and protocol";
+pub(in crate::verify) const BACKLOG: &str = "the backlog";
+
+/// Events of poll(2), and what they mean.
+pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");
+const INPUT: (PollFlags, &str) = (PollFlags::IN, "something to read");
+const URGENT: (PollFlags, &str) = (PollFlags::PRI, "an urgent byte");
+const END: (PollFlags, &str) = (PollFlags::RDHUP, "the end of the input");
+
+/// Of `struct tcp_info`: how much is read, three states, and where a listener has its backlog.
+const INFO_BYTES: usize = 32;
+const ESTABLISHED: u8 = 1;
+const CLOSED: u8 = 7;
+const CLOSE_WAIT: u8 = 8;
+const BACKLOG_WORD: usize = 7;
+
+pub(super) fn note(
+    object: &Object,
+    fd: &OwnedFd,
+    around: &Surroundings<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let (subject, socket) = (object.holder.subject(), Socket::of(fd.as_fd())?);
+    into.note(Row::Sockets, subject, KIND, words([socket.family, socket.kind, socket.protocol]));
+    options::note(&socket, subject, around.container.side, into);
+    if socket.family == libc::AF_UNIX {
+        peers::note(&socket, subject, around.container, into)?;
+        note_unix(object, &socket, around, into)
+    } else if socket.is_tcp() {
+        note_tcp(&socket, subject, around.container.side, into)
+    } else if socket.is_ip() {
+        multicast::note(&socket, subject, &around.groups, into);
+        note_addresses(addresses(&socket), subject, into);
+        Ok(())
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether a descriptor was a TCP socket other than a listener.
+pub(in crate::verify) fn was_connection(had: &Snapshot, subject: Subject) -> bool {
+    let is_tcp = |kind: &str| {
+        [libc::AF_INET, libc::AF_INET6]
+            .iter()
+            .any(|family| kind == words([*family, libc::SOCK_STREAM, libc::IPPROTO_TCP]))
+    };
+    had.value(Row::Sockets, subject, KIND).is_some_and(is_tcp)
+        && had.value(Row::Sockets, subject, BACKLOG).is_none()
+}
+
+fn note_unix(
+    object: &Object,
+    socket: &Socket<'_>,
+    around: &Surroundings<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let subject = object.holder.subject();
+    let Some(known) = around.unix.get(&object.stat.st_ino) else { return Ok(()) };
+    if let Some(peer) = known.peer.and_then(|peer| around.sockets.get(&peer)) {
+        into.note(Row::Sockets, subject, "the descriptor at the other end", peer);
+    }
+    // A connection loses the name of the listener that has accepted it: the table says so.
+    if let Some(name) =
+        known.name.as_ref().filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
+    {
+        into.note(Row::Sockets, subject, "the address", name.escape_debug());
+        socket_files::note(socket.fd, subject, around.container.init, into);
+    }
+    if socket.listens {
+        into.note(Row::Sockets, subject, BACKLOG, known.backlog);
+        // The agent freezes at a moment without such clients. If one has slipped in, the server would take it for root.
+        if !known.waiting.is_empty() && around.container.side == Side::Source {
+            into.note(Row::Peers, subject, "the user of a client that waits to be accepted", "known");
+        }
+        return Ok(());
+    }
+    // An empty datagram has no bytes to count.
+    note_events(socket, &[INPUT], subject, into)?;
+    note_unread(socket, subject, into)
+}
+
+fn note_tcp(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut Snapshot) -> io::Result<()> {
+    let mut info = [0; INFO_BYTES];
+    socket::get(socket.fd, (libc::IPPROTO_TCP, libc::TCP_INFO), &mut info)?;
+    let (own, peer) = addresses(socket);
+    let is_local = own.zip(peer).is_some_and(|(own, peer)| is_within_task(own, peer));
+    match info[0] {
+        _ if socket.listens => {
+            note_addresses((own, None), subject, into);
+            into.note(Row::Sockets, subject, BACKLOG, u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]));
+        }
+        // Within the task, data may flow on while the processes stand still.
+        ESTABLISHED if is_local => {
+            note_addresses((own, peer), subject, into);
+            note_events(socket, &[URGENT], subject, into)?;
+        }
+        CLOSED if ioctl_fionread(socket.fd)? == 0 => note_events(socket, &[ERROR], subject, into)?,
+        ESTABLISHED | CLOSE_WAIT if !is_local => {
+            note_addresses((own, peer), subject, into);
+            into.note(
+                Row::Queues,
+                subject,
+                "the number of unconfirmed bytes",
+                unacknowledged_bytes(socket.fd)?,
+            );
+            note_unread(socket, subject, into)?;
+        }
+        // The kernel goes on with a connection that begins or ends, so the source says nothing of it.
+        _ if side == Side::Target => note_addresses((own, peer), subject, into),
+        _ => {}
+    }
+    Ok(())
+}
+
+fn addresses(socket: &Socket<'_>) -> (Option<SocketAddr>, Option<SocketAddr>) {
+    let (own, peer) = (getsockname(socket.fd).ok(), getpeername(socket.fd).ok().flatten());
+    [own, peer].map(|address| address?.try_into().ok()).into()
+}
+
+fn note_addresses(
+    (own, peer): (Option<SocketAddr>, Option<SocketAddr>),
+    subject: Subject,
+    into: &mut Snapshot,
+) {
+    for (name, address) in [("the address", own), ("the address at the other end", peer)] {
+        address.iter().for_each(|address| into.note(Row::Sockets, subject, name, address));
+    }
+}
+
+fn note_unread(socket: &Socket<'_>, subject: Subject, into: &mut Snapshot) -> io::Result<()> {
+    into.note(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(socket.fd)?);
+    note_events(socket, &[URGENT, END], subject, into)
+}
+
+fn note_events(
+    socket: &Socket<'_>,
+    wanted: &[(PollFlags, &str)],
+    subject: Subject,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let found = events(socket.fd, wanted.iter().map(|event| event.0).collect(), Duration::ZERO)?;
+    wanted
+        .iter()
+        .filter(|event| found.contains(event.0))
+        .for_each(|event| into.note(Row::Queues, subject, event.1, "there"));
+    Ok(())
+}

@@ -1,0 +1,125 @@
+//! The multicast groups that a socket has joined, with their lists of sources (RFC 3678).
+//!
+//! The kernel lists groups by interface only. But asking a socket for its filter of a group fails unless it is a member.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::BorrowedFd;
+
+use rustix::net::netdevice::name_to_index;
+
+use super::Row;
+use super::container::ProcDir;
+use super::options::Socket;
+use super::snapshot::{Fact, Snapshot, Subject, words};
+use checkpoint_process::sys::socket;
+
+/// The size of `struct sockaddr_storage`.
+const ADDRESS_BYTES: usize = 128;
+/// The size of `struct group_req`: an interface and a group. `struct group_filter` adds a mode, a count and the sources.
+const REQUEST_BYTES: usize = 8 + ADDRESS_BYTES;
+/// How many sources a filter can have (`mld_max_msf`; `igmp_max_msf` is lower).
+const SOURCES_MAX: u32 = 64;
+/// The words for `MCAST_EXCLUDE` and `MCAST_INCLUDE`.
+const MODES: [&str; 2] = ["joined", "joined-for"];
+
+/// A group on an interface.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Group {
+    address: IpAddr,
+    interface: String,
+}
+
+/// The groups that anybody in a process's network has joined.
+pub(super) fn groups(pid: i32) -> io::Result<Vec<Group>> {
+    let dir = ProcDir::of(pid)?;
+    // A kernel without multicast, or without IPv6, lacks the file.
+    let [four, six] = ["net/igmp", "net/igmp6"].map(|name| dir.read(name).unwrap_or_default());
+    Ok(parse(&four, &six))
+}
+
+fn parse(igmp: &str, igmp6: &str) -> Vec<Group> {
+    let mut interface = "";
+    let four = igmp.lines().filter_map(|line| {
+        let mut fields = line.split_ascii_whitespace();
+        if !line.starts_with('\t') {
+            interface = fields.nth(1)?.trim_end_matches(':');
+            return None;
+        }
+        let address = Ipv4Addr::from(u32::from_str_radix(fields.next()?, 16).ok()?.to_ne_bytes());
+        Some(Group { address: address.into(), interface: interface.to_owned() })
+    });
+    let six = igmp6.lines().filter_map(|line| {
+        let mut fields = line.split_ascii_whitespace().skip(1);
+        let interface = fields.next()?.to_owned();
+        Some(Group {
+            address: Ipv6Addr::from(u128::from_str_radix(fields.next()?, 16).ok()?).into(),
+            interface,
+        })
+    });
+    four.chain(six).collect()
+}
+
+/// Notes for example `239.1.2.3%eth0` as `joined-for 10.0.0.7`. The sources after `joined` are those that are blocked.
+pub(super) fn note(socket: &Socket<'_>, subject: Subject, groups: &[Group], into: &mut Snapshot) {
+    // The kernel lists the newest group first. They are joined again in the order in which they are noted.
+    for group in groups.iter().rev() {
+        if let Ok(filter) = group.filter(socket.fd) {
+            into.note(Row::Multicast, subject, format_args!("{}%{}", group.address, group.interface), filter);
+        }
+    }
+}
+
+/// Has a socket join a group again.
+pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
+    let (address, interface) = fact.name.split_once('%').ok_or_else(|| fact.malformed())?;
+    let group =
+        Group { address: address.parse().map_err(|_| fact.malformed())?, interface: interface.to_owned() };
+    let (mode, sources) = fact.value.split_once(' ').unwrap_or((fact.value, ""));
+    let sources: Vec<IpAddr> = Fact { value: sources, ..*fact }.list()?;
+    let mut request = group.request(fd)?;
+    socket::set(fd, (group.level(), libc::MCAST_JOIN_GROUP), &request)?;
+    let count = u32::try_from(sources.len()).map_err(|_| fact.malformed())?;
+    request.extend([u32::from(mode == MODES[1]), count].into_iter().flat_map(u32::to_ne_bytes));
+    request.extend(sources.into_iter().flat_map(encode));
+    socket::set(fd, (group.level(), libc::MCAST_MSFILTER), &request)
+}
+
+impl Group {
+    fn filter(&self, fd: BorrowedFd<'_>) -> io::Result<String> {
+        let mut filter = self.request(fd)?;
+        filter.extend([0, SOURCES_MAX].into_iter().flat_map(u32::to_ne_bytes));
+        filter.resize(filter.len() + SOURCES_MAX as usize * ADDRESS_BYTES, 0);
+        socket::get(fd, (self.level(), libc::MCAST_MSFILTER), &mut filter)?;
+        let (head, sources) = filter[REQUEST_BYTES..].split_at(8);
+        let [mode, count] = [0, 1].map(|at| u32::from_ne_bytes(head.as_chunks().0[at]) as usize);
+        let sources = sources.as_chunks().0.iter().take(count).map(|source| self.decode(source).to_string());
+        Ok(words([MODES[mode & 1].to_owned()].into_iter().chain(sources)))
+    }
+
+    fn request(&self, fd: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
+        Ok([&name_to_index(fd, &self.interface)?.to_ne_bytes()[..], &[0; 4], &encode(self.address)].concat())
+    }
+
+    fn level(&self) -> i32 {
+        if self.address.is_ipv4() { libc::IPPROTO_IP } else { libc::IPPROTO_IPV6 }
+    }
+
+    fn decode(&self, stored: &[u8; ADDRESS_BYTES]) -> IpAddr {
+        match self.address {
+            IpAddr::V4(_) => stored[4..].as_chunks::<4>().0[0].into(),
+            IpAddr::V6(_) => stored[8..].as_chunks::<16>().0[0].into(),
+        }
+    }
+}
+
+/// An address as `struct sockaddr_storage`.
+fn encode(address: IpAddr) -> Vec<u8> {
+    use rustix::net::AddressFamily;
+    let mut stored = match address {
+        IpAddr::V4(ip) => [&AddressFamily::INET.as_raw().to_ne_bytes()[..], &[0; 2], &ip.octets()].concat(),
+        IpAddr::V6(ip) => [&AddressFamily::INET6.as_raw().to_ne_bytes()[..], &[0; 6], &ip.octets()].concat(),
+    };
+    stored.resize(ADDRESS_BYTES, 0);
+    stored
+}

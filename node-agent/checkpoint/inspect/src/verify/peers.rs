@@ -1,0 +1,153 @@
+//! Carries the process, user and group that a Unix socket names as its peer (`SO_PEERCRED`, unix(7)).
+//!
+//! The kernel remembers who has called `connect`, `listen` or `socketpair`. CRIU makes these calls while all processes are
+//! still root. A server that asks would take each of its clients for root.
+//!
+//! - A **listener** learns anew who it is when `listen` is called again. So its process does that as the right user.
+//! - No call changes a **connection**. So a BPF program on the container's cgroup answers the question for these sockets.
+//!   It refuses `SO_PEERGROUPS` and `SO_PEERPIDFD` for them, whose answers would be wrong.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+
+use super::Row;
+use super::container::Container;
+use super::look::sockets::BACKLOG;
+use super::options::Socket;
+use super::snapshot::{Fact, Snapshot, Subject, words};
+use checkpoint_process::inject::{Visit, visit};
+use checkpoint_process::sys::socket;
+use dray_linux::bpf::{self, step};
+
+const PEER: &str = "the peer (process, user, group)";
+const LISTENER: &str = "the listener (user, group)";
+
+const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
+
+/// `struct ucred`, in the container's numbers.
+type Credentials = [u32; 3];
+
+pub(super) fn note(
+    socket: &Socket<'_>,
+    subject: Subject,
+    container: &Container,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    match credentials(socket.fd, container)? {
+        Some([_, user, group]) if socket.listens => {
+            into.note(Row::Peers, subject, LISTENER, words([user, group]))
+        }
+        Some(peer) => into.note(Row::Peers, subject, PEER, words(peer)),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Has each process call `listen` again for its listeners, as the user who has called it first. The processes must still have
+/// all capabilities, as they have at `post-restore`.
+pub(super) fn listen_again(had: &Snapshot, container: &Container) -> io::Result<()> {
+    for fact in had.facts(Row::Peers).filter(|fact| fact.name == LISTENER) {
+        let (Subject::Descriptor(_, fd), [user, group]) = (fact.subject, fact.numbers::<u64, 2>()?) else {
+            continue;
+        };
+        if [user, group] == [0, 0] {
+            continue;
+        }
+        let backlog = had.value(Row::Sockets, fact.subject, BACKLOG).unwrap_or_default();
+        let [backlog] = Fact { value: backlog, ..fact }.numbers()?;
+        let calls = [
+            (libc::SYS_setresgid, [!0, group, !0]),
+            (libc::SYS_setresuid, [!0, user, !0]),
+            (libc::SYS_listen, [fd.cast_unsigned().into(), backlog, 0]),
+            (libc::SYS_setresuid, [!0, 0, !0]),
+            (libc::SYS_setresgid, [!0, 0, !0]),
+        ];
+        let errand = |visit: &mut Visit| {
+            calls.into_iter().try_for_each(|(call, [a, b, c])| visit.call(call, [a, b, c, 0, 0, 0]).map(drop))
+        };
+        visit(container.pid_of(fact.subject)?, errand).map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Makes each connection name the peer that it had.
+pub(super) fn answer_as_before(had: &Snapshot, container: &Container, cgroups: &[PathBuf]) -> io::Result<()> {
+    let mut answers = None;
+    for fact in had.facts(Row::Peers).filter(|fact| fact.name == PEER) {
+        let (socket, peer) = (container.fetch(fact.subject)?, fact.numbers()?);
+        if credentials(socket.as_fd(), container)? != Some(peer) {
+            let map = answers.take().map_or_else(|| install(cgroups), Ok)?;
+            bpf::store(answers.insert(map).as_fd(), socket.as_fd(), &peer)?;
+        }
+    }
+    Ok(())
+}
+
+/// What a socket tells the container of its peer. Nothing if it never had one.
+fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Option<Credentials>> {
+    let mut bytes = [0; size_of::<Credentials>()];
+    // The kernel also gives a part of an answer. Our program doesn't.
+    let is_ours = socket::get(socket, PEER_CREDENTIALS, &mut bytes[..1]).is_err();
+    socket::get(socket, PEER_CREDENTIALS, &mut bytes)?;
+    Ok(match [0, 1, 2].map(|at| u32::from_ne_bytes(bytes.as_chunks().0[at])) {
+        [_, u32::MAX, _] => None,
+        stored if is_ours => Some(stored),
+        [pid, user, group] => Some([
+            container.id_of(pid.cast_signed()),
+            container.users.inside(user),
+            container.groups.inside(group),
+        ]),
+    })
+}
+
+/// Attaches the program to the container's cgroup, with which it ends. Returns the map for its answers.
+fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
+    let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
+    let lacking =
+        || io::Error::other("the peers of its Unix sockets need cgroup v2, which this node hasn't mounted");
+    let (cgroup, answers) = (File::open(unified.ok_or_else(lacking)?)?, bpf::socket_storage()?);
+    bpf::answer_getsockopt(cgroup.as_fd(), &program(answers.as_raw_fd()))?;
+    Ok(answers)
+}
+
+/// The program runs after the kernel has answered (Documentation/bpf/prog_cgroup_sockopt.rst). Its argument has three
+/// pointers (the socket, the answer, the answer's end) and three numbers (level, option, the answer's length).
+fn program(answers: i32) -> Vec<u64> {
+    use bpf::code::{
+        ADD, CALL, EXIT, IF_ABOVE, IF_EQUAL, IF_UNEQUAL, LOAD, LOAD_INT, MAP, MOVE, SET, STORE_INT,
+    };
+    const SOCKET_STORAGE_GET: i32 = 107;
+    const SO_PEERGROUPS: i32 = 59;
+    const SO_PEERPIDFD: i32 = 77;
+    // A length of zero keeps the kernel's answer.
+    let pass =
+        [step(SET, 0, 0, 0, 0), step(STORE_INT, 6, 0, 32, 0), step(SET, 0, 0, 0, 1), step(EXIT, 0, 0, 0, 0)];
+    let refuse = [step(SET, 0, 0, 0, 0), step(EXIT, 0, 0, 0, 0)];
+    let copy = |at| [step(LOAD_INT, 1, 0, at, 0), step(STORE_INT, 2, 1, at, 0)];
+    [
+        // Is it a question for the peer?
+        &[step(MOVE, 6, 1, 0, 0), step(LOAD_INT, 2, 6, 24, 0), step(LOAD_INT, 7, 6, 28, 0)][..],
+        &[step(IF_UNEQUAL, 2, 0, 3, libc::SOL_SOCKET), step(IF_EQUAL, 7, 0, 6, libc::SO_PEERCRED)],
+        &[step(IF_EQUAL, 7, 0, 5, SO_PEERGROUPS), step(IF_EQUAL, 7, 0, 4, SO_PEERPIDFD)],
+        &pass,
+        // Has the socket a stored answer?
+        &[
+            step(MAP, 1, 1, 0, answers),
+            0,
+            step(LOAD, 2, 6, 0, 0),
+            step(SET, 3, 0, 0, 0),
+            step(SET, 4, 0, 0, 0),
+        ],
+        &[step(CALL, 0, 0, 0, SOCKET_STORAGE_GET), step(IF_UNEQUAL, 0, 0, 4, 0)],
+        &pass,
+        // Is it `SO_PEERCRED`, with room for the whole answer?
+        &[step(LOAD, 2, 6, 8, 0), step(LOAD, 3, 6, 16, 0), step(MOVE, 4, 2, 0, 0), step(ADD, 4, 0, 0, 12)],
+        &[step(IF_UNEQUAL, 7, 0, 9, libc::SO_PEERCRED), step(IF_ABOVE, 4, 3, 8, 0)],
+        &[copy(0), copy(4), copy(8)].concat(),
+        &[step(SET, 0, 0, 0, 1), step(EXIT, 0, 0, 0, 0)],
+        &refuse,
+    ]
+    .concat()
+}

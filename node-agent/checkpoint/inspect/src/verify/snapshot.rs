@@ -1,0 +1,220 @@
+//! What a container has at one moment, as facts with a name and a value. Pure, but for reading its file.
+//!
+//! Facts are text, in the container's own numbers, and say nothing that depends on the node. **Their words are a protocol**:
+//! agents of different versions compare them. A new row or fact needs a new version of the transfer protocol.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Display, Write};
+use std::path::Path;
+use std::str::FromStr;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::Row;
+use crate::guard::Tightened;
+
+/// The fact that names a thread, and the one that says what a descriptor leads to.
+pub(super) const NAME: &str = "name";
+pub(super) const OBJECT: &str = "object";
+
+/// How many characters of a name or value a message shows.
+const SHOWN_CHARACTERS_MAX: usize = 100;
+
+/// What a fact is about. The first number is the process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Subject {
+    Container,
+    Process(u32),
+    Thread(u32, u32),
+    Descriptor(u32, i32),
+}
+
+/// One thing that a container has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Fact<'a> {
+    pub(super) subject: Subject,
+    pub(super) name: &'a str,
+    pub(super) value: &'a str,
+}
+
+/// A fact of the frozen container that isn't true of the restored one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Difference<'a> {
+    pub(super) row: Row,
+    pub(super) subject: Subject,
+    name: &'a str,
+    was: &'a str,
+    is: Option<&'a str>,
+}
+
+/// All facts. Each is a line with a tab between name and value, so that a thousand equal facts are one comparison.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Snapshot(BTreeMap<(Row, Subject), String>);
+
+impl Snapshot {
+    /// Adds a fact. Neither `name` nor `value` may have a line break, and `name` no tab.
+    pub(super) fn note(&mut self, row: Row, subject: Subject, name: impl Display, value: impl Display) {
+        let _strings_take_everything = writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        for (key, lines) in other.0 {
+            self.0.entry(key).and_modify(|known| known.push_str(&lines)).or_insert(lines);
+        }
+    }
+
+    /// The facts of one row.
+    pub(super) fn facts(&self, row: Row) -> impl Iterator<Item = Fact<'_>> {
+        let entries = self.0.range((row, Subject::Container)..).take_while(move |((of, _), _)| *of == row);
+        entries.flat_map(|(&(_, subject), lines)| {
+            pairs(lines).map(move |(name, value)| Fact { subject, name, value })
+        })
+    }
+
+    /// Removes the facts of one row, and returns them.
+    pub(super) fn take(&mut self, row: Row) -> Self {
+        Self(self.0.extract_if(.., |(of, _), _| *of == row).collect())
+    }
+
+    pub(super) fn value(&self, row: Row, subject: Subject, name: &str) -> Option<&str> {
+        pairs(self.0.get(&(row, subject))?).find(|pair| pair.0 == name).map(|pair| pair.1)
+    }
+
+    /// The facts that `other` lacks. What only `other` has is no difference: where more would matter, a fact counts.
+    pub(super) fn lacking_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
+        let both = self.0.iter().map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
+        both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
+            let (had, has): (BTreeSet<_>, BTreeSet<_>) = (pairs(had).collect(), pairs(has).collect());
+            let instead: BTreeMap<&str, &str> = has.difference(&had).copied().collect();
+            let lost = had.difference(&has);
+            lost.map(|&(name, was)| Difference { row, subject, name, was, is: instead.get(name).copied() })
+                .collect::<Vec<_>>()
+        })
+    }
+
+    /// For example `socket options: process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be lost`.
+    pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
+        let Difference { row, subject, name, was, is } = *difference;
+        let said = |row, subject, name| shown(self.value(row, subject, name).unwrap_or("?"));
+        let process = |id| format!("process {id} ({})", said(Row::Names, Subject::Thread(id, id), NAME));
+        let who = match subject {
+            Subject::Container => "the container".to_owned(),
+            Subject::Thread(id, thread) if thread != id => format!("{}, thread {thread}", process(id)),
+            Subject::Process(id) | Subject::Thread(id, _) => process(id),
+            Subject::Descriptor(id, fd) => {
+                format!("{}, descriptor {fd} ({})", process(id), said(Row::Descriptors, subject, OBJECT))
+            }
+        };
+        format!(
+            "{row} of {who}: {} was {} and would be {}",
+            shown(name),
+            shown(was),
+            shown(is.unwrap_or("lost"))
+        )
+    }
+
+    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(serde_json::to_vec(&self.0.iter().collect::<Vec<_>>())?)
+    }
+
+    /// Reads a snapshot.
+    pub(super) fn read(file: &Path) -> io::Result<Self> {
+        Ok(Self(serde_json::from_slice::<Vec<_>>(&fs::read(file)?)?.into_iter().collect()))
+    }
+}
+
+impl Difference<'_> {
+    /// Whether the target's kernel has only rounded a socket's timeout up to its own ticks.
+    pub(super) fn is_rounding(&self) -> bool {
+        const TICK_US_MAX: i64 = 10_000;
+        let micros = |value| {
+            let [seconds, _, micros, _] =
+                Fact { subject: self.subject, name: self.name, value }.numbers::<i32, 4>().ok()?;
+            Some(i64::from(seconds) * 1_000_000 + i64::from(micros))
+        };
+        matches!(self.name, "SO_RCVTIMEO" | "SO_SNDTIMEO")
+            && micros(self.was)
+                .zip(self.is.and_then(micros))
+                .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
+    }
+
+    /// Whether the guard has caused this difference on purpose.
+    pub(super) fn is_due_to(&self, restriction: &Tightened) -> bool {
+        let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
+        match restriction {
+            Tightened::Filter => {
+                self.name == "Seccomp_filters" && matches!(numbers(), [Some(was), Some(is)] if is > was)
+            }
+            Tightened::Covered(_) => false,
+        }
+    }
+}
+
+impl Fact<'_> {
+    /// The words of the value, parsed.
+    pub(super) fn list<T: FromStr>(&self) -> io::Result<Vec<T>> {
+        self.value.split_ascii_whitespace().map(|word| word.parse().map_err(|_| self.malformed())).collect()
+    }
+
+    /// The words of a value that has exactly `N`.
+    pub(super) fn numbers<T: FromStr, const N: usize>(&self) -> io::Result<[T; N]> {
+        self.list()?.try_into().map_err(|_| self.malformed())
+    }
+
+    pub(super) fn malformed(&self) -> io::Error {
+        io::Error::other(format!("{} can't be {}", shown(self.name), shown(self.value)))
+    }
+}
+
+/// Makes one value of several.
+pub(super) fn words<T: Display>(values: impl IntoIterator<Item = T>) -> String {
+    values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" ")
+}
+
+fn pairs(lines: &str) -> impl Iterator<Item = (&str, &str)> {
+    lines.lines().filter_map(|line| line.split_once('\t'))
+}
+
+fn shown(text: &str) -> String {
+    let text = if text.is_empty() { "empty" } else { text };
+    text.chars().take(SHOWN_CHARACTERS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(had: &[(&str, &str)], has: &[(&str, &str)], said: &[&str]) {
+        let [had, has] = [had, has].map(|facts| {
+            let mut snapshot = Snapshot::default();
+            snapshot.note(Row::Names, Subject::Thread(7, 7), NAME, "db");
+            facts
+                .iter()
+                .for_each(|(name, value)| snapshot.note(Row::Limits, Subject::Process(7), name, value));
+            snapshot
+        });
+        let found: Vec<_> = had.lacking_in(&has).map(|difference| had.describe(&difference)).collect();
+        let wanted: Vec<_> = said.iter().map(|end| format!("limits of process 7 (db): {end}")).collect();
+        assert_eq!(found, wanted);
+    }
+
+    #[test]
+    fn a_timeout_may_become_longer_by_a_tick() {
+        let (row, subject, name, was) =
+            (Row::SocketOptions, Subject::Container, "SO_RCVTIMEO", "0 0 999000 0");
+        let afterwards = [Some("1 0 0 0"), Some("1 0 9000 0"), Some("0 0 996000 0"), None];
+        let is_rounding = |is| Difference { row, subject, name, was, is }.is_rounding();
+        assert_eq!(afterwards.map(is_rounding), [true, false, false, false]);
+    }
+
+    #[test]
+    fn what_is_lost_or_changed_is_named() {
+        check(&[("a", "1"), ("b", "2")], &[("b", "2"), ("c", "3"), ("a", "1")], &[]);
+        check(&[("a", "1")], &[], &["a was 1 and would be lost"]);
+        check(&[("a", "1"), ("a", "2")], &[("a", "1"), ("a", "3")], &["a was 2 and would be 3"]);
+        check(&[("a", "\x1b[2J")], &[("a", "")], &["a was  [2J and would be empty"]);
+    }
+}

@@ -1,0 +1,144 @@
+//! The file at which a Unix socket is reached. HAProxy, supervisord, ssh and the JVM bind a temporary name, and then rename or link it.
+//! CRIU binds the temporary name again, wherever that leads by now, and nobody finds the socket.
+//!
+//! So the restored init renames the file. If the temporary name was removed, CRIU would remove it again, and nothing could give
+//! the file a name. The source therefore strikes that out of the images.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
+
+use super::Row;
+use super::container::{Container, ProcDir};
+use super::look::namespaces::directory;
+use super::snapshot::{Fact, Snapshot, Subject};
+use checkpoint_criu::image::MAGIC_BYTES;
+use checkpoint_criu::wire::{self, Malformed, Message};
+use checkpoint_process::inject::{Visit, visit};
+use checkpoint_process::ranges::PAGE_BYTES;
+use checkpoint_process::sys::socket;
+
+const FILE: &str = "its file";
+
+/// CRIU's image of open files, and its fields (`fdinfo.proto`, `sk-unix.proto`).
+const IMAGE: &str = "files.img";
+const FILE_UNIX: u32 = 16;
+const UNIX_INODE: u32 = 2;
+const UNIX_DELETED: u32 = 15;
+
+pub(super) fn note(socket: BorrowedFd<'_>, subject: Subject, init: i32, into: &mut Snapshot) {
+    // An abstract socket has no file.
+    if let Ok((path, names)) = file(socket, init) {
+        into.note(Row::Sockets, subject, FILE, path);
+        into.note(Row::Sockets, subject, "the number of its file's names", names);
+    }
+}
+
+/// The inodes of the sockets that were linked into place.
+pub(super) fn linked(has: &Snapshot, container: &Container) -> io::Result<BTreeSet<u64>> {
+    let mut inodes = BTreeSet::new();
+    for fact in named(has) {
+        let socket = container.fetch(fact.subject)?;
+        if is_deleted(&bound(socket.as_fd())?.0) {
+            inodes.insert(fstat(socket)?.st_ino);
+        }
+    }
+    Ok(inodes)
+}
+
+/// Makes the images say that these sockets still have the names to which they were bound.
+pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> io::Result<()> {
+    if inodes.is_empty() {
+        return Ok(());
+    }
+    let image = fs::read(images.join(IMAGE))?;
+    let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
+    let files: Result<Vec<_>, _> = wire::entries(body).map(|file| undeleted(file?, inodes)).collect();
+    fs::write(images.join(IMAGE), [magic, &wire::body(&files.map_err(io::Error::other)?)].concat())
+}
+
+fn undeleted<'a>(mut file: Message<'a>, inodes: &BTreeSet<u64>) -> Result<Message<'a>, Malformed> {
+    let socket = file.messages(FILE_UNIX).next().transpose()?;
+    if let Some(mut socket) = socket
+        && inodes.contains(&socket.long(UNIX_INODE)?)
+    {
+        socket.set_numbers(UNIX_DELETED, []);
+        let socket = socket.encode();
+        file.set_bytes(FILE_UNIX, [socket]);
+    }
+    Ok(file)
+}
+
+/// Has the init give the files of sockets the names that they had. Other processes may have changed their root.
+pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<()> {
+    for fact in named(had) {
+        let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else { continue };
+        if bound == fact.value {
+            continue;
+        }
+        let both = format!("{bound}\0{}\0", fact.value);
+        // A path with a backslash has been escaped.
+        if both.contains('\\') || both.len() as u64 > PAGE_BYTES {
+            return Err(fact.malformed());
+        }
+        let rename = |visit: &mut Visit, page: u64| {
+            visit.write(page, both.as_bytes())?;
+            visit.call(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
+        };
+        visit(container.init, |visit| visit.with_page(rename)).map_err(|error| {
+            io::Error::other(format!(
+                "rename the socket {bound} to {:?}: {}",
+                fact.value,
+                checkpoint_process::error::chain(&error)
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+fn named(snapshot: &Snapshot) -> impl Iterator<Item = Fact<'_>> {
+    snapshot.facts(Row::Sockets).filter(|fact| fact.name == FILE && fact.value.starts_with('/'))
+}
+
+/// What the kernel says of the file to which a socket was bound.
+fn bound(socket: BorrowedFd<'_>) -> io::Result<(PathBuf, Stat)> {
+    let file = socket::file(socket)?;
+    Ok((fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?, fstat(&file)?))
+}
+
+fn is_deleted(bound: &Path) -> bool {
+    bound.as_os_str().as_bytes().ends_with(b" (deleted)")
+}
+
+/// The file's path in the container, and how many names it has.
+fn file(socket: BorrowedFd<'_>, init: i32) -> io::Result<(String, u64)> {
+    let (bound, stat) = bound(socket)?;
+    let path = if is_deleted(&bound) {
+        bound.parent().filter(|_| stat.st_nlink > 0).and_then(|dir| other_name(init, dir, &stat))
+    } else {
+        Some(bound)
+    };
+    Ok((
+        path.map_or(ProcDir::DELETED.to_owned(), |path| {
+            path.as_os_str().as_bytes().escape_ascii().to_string()
+        }),
+        stat.st_nlink,
+    ))
+}
+
+/// Looks for a hard link to a socket's file.
+fn other_name(init: i32, parent: &Path, socket: &Stat) -> Option<PathBuf> {
+    let dir = directory(init, parent.to_str()?).ok()?;
+    let mut sockets =
+        Dir::read_from(&dir).ok()?.flatten().filter(|entry| entry.file_type() == FileType::Socket);
+    let link = sockets.find(|entry| {
+        statat(&dir, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|stat| stat.st_ino == socket.st_ino)
+    })?;
+    Some(parent.join(OsStr::from_bytes(link.file_name().to_bytes())))
+}

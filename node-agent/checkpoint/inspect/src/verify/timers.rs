@@ -1,0 +1,64 @@
+//! Whether a timerfd runs (timerfd_create(2)).
+//!
+//! The kernel shows no time left both for a timer that is disarmed and for one whose tick is unread. CRIU doesn't tell them apart:
+//! it stops a periodic timer with an unread tick for ever, and lets a disarmed absolute timer fire.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::event::PollFlags;
+
+use super::Row;
+use super::container::Side;
+use super::look::objects::events;
+use super::snapshot::{Fact, Snapshot, Subject};
+use checkpoint_process::sys::timer::{self, NEVER};
+
+const STATE: &str = "the timer";
+const REPEATING: &str = "repeating";
+const DISARMED: &str = "disarmed";
+
+/// How long after its time a timer may still show no tick.
+const TICK_DELAY_MAX: Duration = Duration::from_millis(2);
+
+pub(super) fn note(
+    fd: &OwnedFd,
+    is_absolute: bool,
+    (subject, side): (Subject, Side),
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let [interval, left] = timer::get(fd.as_fd())?;
+    if interval == NEVER && !is_absolute {
+        return Ok(());
+    }
+    let wait = if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
+    if left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
+        into.note(Row::Timers, subject, STATE, DISARMED);
+    } else if interval != NEVER {
+        into.note(Row::Timers, subject, STATE, REPEATING);
+    }
+    Ok(())
+}
+
+/// Whether a fact is one for [`give_back`].
+pub(super) fn is_carried(fact: &Fact<'_>) -> bool {
+    fact.name == STATE
+}
+
+pub(super) fn give_back(fd: &OwnedFd, fact: &Fact<'_>) -> io::Result<()> {
+    let [interval, left] = timer::get(fd.as_fd())?;
+    if fact.value == DISARMED {
+        return timer::set(fd.as_fd(), libc::TFD_TIMER_ABSTIME, [interval, NEVER]);
+    }
+    if left != NEVER {
+        return Ok(());
+    }
+    // Setting a timer forgets its ticks.
+    let mut ticks = 1_u64.to_ne_bytes();
+    if !events(fd.as_fd(), PollFlags::IN, Duration::ZERO)?.is_empty() {
+        rustix::io::read(fd, &mut ticks)?;
+    }
+    timer::set(fd.as_fd(), 0, [interval, interval])?;
+    timer::set_ticks(fd.as_fd(), u64::from_ne_bytes(ticks))
+}

@@ -1,0 +1,186 @@
+//! Reads from `/proc/PID/maps` which mappings can be carried past CRIU.
+
+use std::sync::OnceLock;
+
+use rustix::fs::{MemfdFlags, fstat, major, memfd_create, minor};
+
+use checkpoint_process::ranges::Span;
+
+/// The private anonymous mappings, in ascending order. Mappings that may be the vDSO of an earlier kernel are left out.
+pub(crate) fn carried(maps: &str) -> Vec<Span> {
+    maps.lines().filter_map(mapping).collect()
+}
+
+/// The first mapping with code. CRIU writes a system call to where it begins while it dumps the process, and takes it away again.
+pub(crate) fn first_code(maps: &str) -> Option<Span> {
+    maps.lines().filter_map(Line::parse).find(|line| line.permissions.contains('x')).map(|line| line.span)
+}
+
+/// The private mappings of files without code, in ascending order. A page in them that the process has never written to is the
+/// file's.
+pub(crate) fn of_files(maps: &str) -> Vec<Span> {
+    maps.lines().filter_map(of_file).collect()
+}
+
+fn of_file(line: &str) -> Option<Span> {
+    let Line { span, permissions, inode, .. } = Line::parse(line)?;
+    // Huge pages can't be told from these lines otherwise. CRIU carries them.
+    let may_be_huge = span.start.is_multiple_of(HUGE_PAGE_BYTES) && span.end.is_multiple_of(HUGE_PAGE_BYTES);
+    let is_ours = permissions.ends_with('p') && !permissions.contains('x') && inode != "0";
+    (is_ours && !may_be_huge).then_some(span)
+}
+
+/// Memory that processes share without a file that has a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Segment {
+    /// The inode of the memory, which identifies it while it exists.
+    pub(crate) inode: u64,
+    /// The addresses at which a process has mapped it, from its first page on.
+    pub(crate) span: Span,
+}
+
+/// The mappings of shared memory that begin with its first page and may be written to, in ascending order.
+pub(crate) fn segments(maps: &str) -> Vec<Segment> {
+    let Some(number) = device_number() else { return Vec::new() };
+    let device = format!("{:02x}:{:02x}", major(number), minor(number));
+    maps.lines().filter_map(|line| segment(line, &device)).collect()
+}
+
+fn segment(line: &str, device: &str) -> Option<Segment> {
+    let Line { span, permissions, offset, device: theirs, inode, name } = Line::parse(line)?;
+    let nameless = ["/dev/zero (deleted)", "/memfd:", "/SYSV", "[anon_shmem:"];
+    let is_ours = permissions.starts_with("rw")
+        && permissions.ends_with('s')
+        && theirs == device
+        && offset.bytes().all(|digit| digit == b'0')
+        && nameless.iter().any(|kind| name.starts_with(kind));
+    is_ours.then_some(Segment { inode: inode.parse().ok()?, span })
+}
+
+/// Whether this is the device to which the kernel assigns all such memory. Shared huge pages are on another device.
+pub(crate) fn is_shared_memory(device: u64) -> bool {
+    device_number() == Some(device)
+}
+
+fn device_number() -> Option<u64> {
+    static DEVICE: OnceLock<Option<u64>> = OnceLock::new();
+    *DEVICE.get_or_init(|| {
+        let some = memfd_create("device", MemfdFlags::CLOEXEC).ok()?;
+        fstat(some).ok().map(|stat| stat.st_dev)
+    })
+}
+
+fn mapping(line: &str) -> Option<Span> {
+    let Line { span, permissions, inode, name, .. } = Line::parse(line)?;
+    let is_ours = permissions.ends_with('p') && inode == "0" && is_anonymous(name);
+    (is_ours && !may_be_old_vdso(permissions, name, span)).then_some(span)
+}
+
+/// A line of `/proc/PID/maps` (proc_pid_maps(5)).
+struct Line<'a> {
+    span: Span,
+    permissions: &'a str,
+    offset: &'a str,
+    device: &'a str,
+    inode: &'a str,
+    /// The name, which may have spaces.
+    name: &'a str,
+}
+
+impl<'a> Line<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let mut fields = line.splitn(6, ' ');
+        let (start, end) = fields.next()?.split_once('-')?;
+        let address = |text: &str| u64::from_str_radix(text, 16).ok();
+        Some(Self {
+            span: Span { start: address(start)?, end: address(end)? },
+            permissions: fields.next()?,
+            offset: fields.next()?,
+            device: fields.next()?,
+            inode: fields.next()?,
+            name: fields.next().unwrap_or_default().trim_start(),
+        })
+    }
+}
+
+/// The size of the smallest huge page.
+const HUGE_PAGE_BYTES: u64 = 2 << 20;
+
+/// The size of the largest vDSO that any kernel has.
+const VDSO_BYTES: u64 = 16 << 10;
+
+/// Whether a mapping may be the vDSO of an earlier kernel. A process that was moved here keeps it as ordinary memory
+/// without a name, and CRIU has written jumps to this kernel's vDSO into it. Only CRIU knows which mapping that is, and it
+/// may put a real vDSO there on the next kernel. So CRIU carries every mapping that looks like one. Other code of that size
+/// costs CRIU nothing.
+pub fn may_be_old_vdso(permissions: &str, name: &str, span: Span) -> bool {
+    permissions == "r-xp" && name.is_empty() && span.bytes() <= VDSO_BYTES
+}
+
+/// Whether a name is that of anonymous memory. Other names in brackets belong to the kernel: `[vdso]`, `[vvar]`,
+/// `[vsyscall]`, `[uprobes]`.
+fn is_anonymous(name: &str) -> bool {
+    name.is_empty() || name == "[heap]" || name == "[stack]" || name.starts_with("[anon:")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAPS: &str = "\
+55d0c4a00000-55d0c4a02000 r--p 00000000 fe:00 1234                       /usr/bin/cat
+55d0c4a06000-55d0c4a07000 rw-p 00005000 fe:00 1234                       /usr/bin/cat
+55d0c5b00000-55d0c5b21000 rw-p 00000000 00:00 0                          [heap]
+7f0000000000-7f0000021000 rw-p 00000000 00:00 0
+7f0000021000-7f0004000000 ---p 00000000 00:00 0
+7f0004000000-7f0004100000 r-xp 00000000 00:00 0
+7f1000000000-7f1000200000 rw-p 00000000 00:0f 77                         /anon_hugepage (deleted)
+7f1100000000-7f1100001000 rw-p 00000000 00:00 0                          [anon:a name]
+7f1200000000-7f1200001000 rw-s 00000000 00:01 5                          /dev/zero (deleted)
+7f1300000000-7f1300001000 rw-s 00000000 00:00 0                          [anon_shmem:x]
+7ffd00000000-7ffd00021000 rw-p 00000000 00:00 0                          [stack]
+7ffd00100000-7ffd00104000 r--p 00000000 00:00 0                          [vvar]
+7ffd00104000-7ffd00106000 r-xp 00000000 00:00 0                          [vdso]
+7ffd00203000-7ffd00205000 r-xp 00000000 00:00 0
+ffffffffff600000-ffffffffff601000 --xp 00000000 00:00 0                  [vsyscall]
+";
+
+    const SHARED: &str = "\
+7f1200000000-7f1200001000 rw-s 00000000 00:01 5                          /dev/zero (deleted)
+7f1210000000-7f1210001000 rw-s 00000000 00:01 6                          /memfd:a name (deleted)
+7f1220000000-7f1220001000 rw-s 00000000 00:01 7                          /SYSV0052e2c1 (deleted)
+7f1230000000-7f1230001000 rw-s 00000000 00:01 8                          [anon_shmem:x]
+7f1240000000-7f1240001000 rw-s 00001000 00:01 8                          /dev/zero (deleted)
+7f1250000000-7f1250001000 r--s 00000000 00:01 9                          /dev/zero (deleted)
+7f1260000000-7f1260001000 rw-s 00000000 fe:00 10                         /SYSV (deleted)
+7f1270000000-7f1270001000 rw-p 00000000 00:01 11                         /memfd:b (deleted)
+7f1280000000-7f1280001000 rw-s 00000000 00:19 12                         /dev/shm/c
+7f1290000000-7f1290001000 rw-s 00000000 00:01 13                         /drm mm object (deleted)
+";
+
+    #[test]
+    fn only_private_anonymous_memory_is_carried() {
+        let starts: Vec<u64> = carried(MAPS).iter().map(|span| span.start).collect();
+        let expected = [
+            0x55d0_c5b0_0000,
+            0x7f00_0000_0000,
+            0x7f00_0002_1000,
+            0x7f00_0400_0000,
+            0x7f11_0000_0000,
+            0x7ffd_0000_0000,
+        ];
+        assert_eq!(starts, expected);
+        assert_eq!(carried(MAPS)[0].bytes(), 0x21000);
+    }
+
+    #[test]
+    fn shared_memory_is_told_from_files() {
+        let starts = |device| -> Vec<u64> {
+            let found = SHARED.lines().filter_map(|line| segment(line, device));
+            found.map(|segment| segment.span.start).collect()
+        };
+        assert_eq!(starts("00:01"), [0x7f12_0000_0000, 0x7f12_1000_0000, 0x7f12_2000_0000, 0x7f12_3000_0000]);
+        assert_eq!(starts("fe:00"), [0x7f12_6000_0000]);
+        assert_eq!(segments("7f1200000000-7f1200001000 rw-s 00000000 ff:ff 5 /memfd:x (deleted)"), []);
+    }
+}

@@ -1,0 +1,121 @@
+//! Identifies processes, and finds those whose memory can't be carried.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+
+use procfs::FromRead as _;
+use procfs::process::Stat;
+
+use checkpoint_process::sys::process::compare_memory;
+
+/// What tells a process from all others that have or had the same process id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Identity {
+    /// As the container numbers it.
+    pub(super) process: u32,
+    started: u64,
+    /// The address at which its first stack began. It changes when the process becomes another program.
+    stack: u64,
+}
+
+impl Identity {
+    /// Returns nothing for a process that has no memory, or whose memory isn't carried.
+    pub(super) fn read(pid: i32) -> io::Result<Option<Self>> {
+        let stat = fs::read(format!("/proc/{pid}/stat"))?;
+        let Some(identity) = Self::parse(&stat, number_inside(pid)?) else { return Ok(None) };
+        Ok(is_64_bit(pid)?.then_some(identity))
+    }
+
+    /// Parses the process's `stat`.
+    fn parse(stat: &[u8], process: Option<u32>) -> Option<Self> {
+        let stat = Stat::from_read(stat).ok()?;
+        let identity = Self { process: process?, started: stat.starttime, stack: stat.startstack };
+        (!['Z', 'X'].contains(&stat.state)).then_some(identity)
+    }
+}
+
+/// The process's number in its own pid namespace.
+pub fn number_inside(pid: i32) -> io::Result<Option<u32>> {
+    // The first line has the process's name, which may hold any bytes.
+    let status = fs::read(format!("/proc/{pid}/status"))?;
+    Ok(parse_number_inside(&String::from_utf8_lossy(&status)))
+}
+
+/// The last number of `NSpid` (`proc_pid_status(5)`).
+fn parse_number_inside(status: &str) -> Option<u32> {
+    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
+    numbers.split_ascii_whitespace().next_back()?.parse().ok()
+}
+
+/// Whether the process's program is a 64-bit one. At the target, others can't be made to make calls.
+fn is_64_bit(pid: i32) -> io::Result<bool> {
+    const CLASS_64: u8 = 2;
+    let mut header = [0; 5];
+    File::open(format!("/proc/{pid}/exe"))?.read_exact(&mut header)?;
+    Ok(header == [0x7f, b'E', b'L', b'F', CLASS_64])
+}
+
+/// The processes that share their address space with another one of them.
+pub fn sharing(pids: &[i32]) -> BTreeSet<i32> {
+    let mut alone: Vec<i32> = Vec::new();
+    let mut sharing = BTreeSet::new();
+    for pid in pids {
+        // A process that can't be compared has ended.
+        match search(&alone, *pid) {
+            Some(Ok(at)) => sharing.extend([*pid, alone[at]]),
+            Some(Err(at)) => alone.insert(at, *pid),
+            None => {}
+        }
+    }
+    sharing
+}
+
+/// The place of the process's address space in the ordered list, or the place where it belongs.
+fn search(ordered: &[i32], pid: i32) -> Option<Result<usize, usize>> {
+    let (mut from, mut to) = (0, ordered.len());
+    while from < to {
+        let middle = usize::midpoint(from, to);
+        match compare_memory(ordered[middle], pid).ok()? {
+            Ordering::Equal => return Some(Ok(middle)),
+            Ordering::Less => from = middle + 1,
+            Ordering::Greater => to = middle,
+        }
+    }
+    Some(Err(from))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STAT: &str = "77 (a (b) c) S 1 77 77 0 -1 4194560 100 0 0 0 1 2 0 0 20 0 1 0 5555 1000 200 \
+        18446744073709551615 94000 95000 140000 0 0 0 0 0 0 0 0 0 17 1 0 0 0 0 0 96000 97000 98000 1 2 3 4 0";
+
+    #[test]
+    fn is_told_apart_by_start_and_stack() {
+        let process = parse_number_inside("Name:\ta\nNSpid:\t77\t12\nThreads:\t1\n");
+        let expected = Identity { process: 12, started: 5555, stack: 140_000 };
+        assert_eq!(Identity::parse(STAT.as_bytes(), process), Some(expected));
+        assert_eq!(Identity::parse(STAT.replace(" S ", " Z ").as_bytes(), process), None);
+        assert_eq!(Identity::parse(b"", process), None);
+    }
+
+    #[test]
+    fn we_are_a_64_bit_program_alone_in_its_memory() {
+        let me = std::process::id().cast_signed();
+        assert!(Identity::read(me).unwrap().is_some());
+        let mut child = std::process::Command::new("sleep").arg("9").spawn().unwrap();
+        let other = child.id().cast_signed();
+        // It has our memory until it is another program, which the kernel tells us a moment too early.
+        let is_alone = (0..1000).any(|_| {
+            std::thread::yield_now();
+            sharing(&[other, me]).is_empty()
+        });
+        let found = sharing(&[other, me, me]);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!((is_alone, found), (true, BTreeSet::from([me])));
+    }
+}

@@ -1,0 +1,224 @@
+//! Copies pages out of a process.
+
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+use std::os::unix::fs::FileExt;
+
+use nix::sys::uio::{RemoteIoVec, process_vm_readv};
+use nix::unistd::Pid;
+use thiserror::Error;
+
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+
+/// The size of a page in bytes.
+pub(super) const PAGE: usize = size(PAGE_BYTES);
+
+/// How many bytes are copied at a time.
+const BATCH: u64 = 1 << 20;
+
+/// How many ranges are copied at a time (`IOV_MAX`).
+const PARTS: usize = 1024;
+
+/// The content of most unused pages.
+const ZEROS: [u8; PAGE] = [0; PAGE];
+
+/// Neighbouring pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PageBatch<'a> {
+    /// The address of the first page.
+    pub address: u64,
+    /// The content of the pages. Only in mappings of files some may be all zeros.
+    pub bytes: &'a [u8],
+}
+
+impl<'a> PageBatch<'a> {
+    /// Each page with its address.
+    pub(super) fn pages(self) -> impl Iterator<Item = (u64, &'a [u8])> {
+        (self.address..).step_by(PAGE).zip(self.bytes.chunks_exact(PAGE))
+    }
+}
+
+/// What happened to the pages that were asked for.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Read {
+    /// The pages that were handed to the caller.
+    pub delivered: Ranges,
+    /// The pages that are all zeros. The target must not have them.
+    pub zero: Ranges,
+    /// The pages that can't be read. If the process runs, they aren't mapped any more: tell the tracker
+    /// ([`super::Tracker::owe`]). If it is frozen, that is an error.
+    pub unread: Ranges,
+}
+
+/// Why pages can't be copied.
+#[derive(Debug, Error)]
+pub enum ReadError<E> {
+    /// The process's memory can't be read.
+    #[error("read the memory of process {pid}")]
+    Process {
+        /// The process.
+        pid: i32,
+        /// The cause.
+        #[source]
+        cause: io::Error,
+    },
+    /// The caller refuses the pages.
+    #[error("hand over pages")]
+    Sink(#[source] E),
+}
+
+impl<E> ReadError<E> {
+    /// Whether the pages can't be copied because the process has ended.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        match self {
+            Self::Process { cause, .. } => is_of_ended(cause),
+            Self::Sink(_) => false,
+        }
+    }
+}
+
+/// Whether this is an error that the kernel gives for a process that has ended.
+pub(super) fn is_of_ended(cause: &io::Error) -> bool {
+    matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+        || cause.raw_os_error() == Some(libc::ESRCH)
+}
+
+/// Copies pages of process `pid` (its id on this machine) to `sink`. In the mappings `files`, zeros are content, too: the
+/// file may have something else there.
+///
+/// # Errors
+/// When the process has ended, or `sink` fails.
+pub fn read_pages<E>(
+    pid: i32,
+    pages: &Ranges,
+    files: &Ranges,
+    sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
+) -> Result<Read, ReadError<E>> {
+    let memory = File::open(format!("/proc/{pid}/mem")).map_err(|cause| ReadError::Process { pid, cause })?;
+    let mut reader = Reader { pid, memory, buffer: vec![0; size(BATCH)] };
+    let mut read = Read::default();
+    let mut pieces = pages.iter().flat_map(pieces).peekable();
+    while pieces.peek().is_some() {
+        let mut left = BATCH;
+        let mut batch = Vec::new();
+        while batch.len() < PARTS
+            && let Some(piece) = pieces.next_if(|piece| piece.bytes() <= left)
+        {
+            left -= piece.bytes();
+            batch.push(piece);
+        }
+        let unread = reader.fill(&batch).map_err(|cause| ReadError::Process { pid, cause })?;
+        read.hand_over(&batch, &reader.buffer, (&unread, files), sink)?;
+    }
+    Ok(read)
+}
+
+/// Cuts a range into parts that fit a batch.
+fn pieces(span: Span) -> impl Iterator<Item = Span> {
+    let starts = (span.start..span.end).step_by(size(BATCH));
+    starts.map(move |start| Span { start, end: span.end.min(start + BATCH) })
+}
+
+/// The kinds of pages that are told apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Content,
+    Zero,
+    Unread,
+}
+
+impl Read {
+    fn hand_over<E>(
+        &mut self,
+        batch: &[Span],
+        mut content: &[u8],
+        known: (&Ranges, &Ranges),
+        sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
+    ) -> Result<(), ReadError<E>> {
+        for span in batch {
+            for (kind, run) in runs(*span, content, known) {
+                let (bytes, rest) = content.split_at(size(run.bytes()));
+                content = rest;
+                match kind {
+                    Kind::Content => {
+                        sink(PageBatch { address: run.start, bytes }).map_err(ReadError::Sink)?;
+                        self.delivered.insert(run);
+                    }
+                    Kind::Zero => self.zero.insert(run),
+                    Kind::Unread => self.unread.insert(run),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The pages of `span` in runs of one kind. `content` begins with the content of the first page.
+fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(Kind, Span)> {
+    let mut runs: Vec<(Kind, Span)> = Vec::new();
+    for (start, page) in (span.start..span.end).step_by(PAGE).zip(content.chunks_exact(PAGE)) {
+        let kind = match page == ZEROS {
+            _ if unread.contains(start) => Kind::Unread,
+            true if !files.contains(start) => Kind::Zero,
+            true | false => Kind::Content,
+        };
+        match runs.last_mut() {
+            Some((last, run)) if *last == kind => run.end += PAGE_BYTES,
+            _ => runs.push((kind, Span { start, end: start + PAGE_BYTES })),
+        }
+    }
+    runs
+}
+
+struct Reader {
+    pid: i32,
+    memory: File,
+    buffer: Vec<u8>,
+}
+
+impl Reader {
+    /// Copies the ranges into the buffer, one behind the other. Returns the pages that can't be read.
+    fn fill(&mut self, batch: &[Span]) -> io::Result<Ranges> {
+        let total: usize = batch.iter().map(|span| size(span.bytes())).sum();
+        let remote: Vec<RemoteIoVec> = batch
+            .iter()
+            .map(|span| RemoteIoVec { base: size(span.start), len: size(span.bytes()) })
+            .collect();
+        let mut local = [IoSliceMut::new(&mut self.buffer[..total])];
+        let mut unread = Ranges::new();
+        if process_vm_readv(Pid::from_raw(self.pid), &mut local, &remote) != Ok(total) {
+            // A page is protected or gone. Reading through the file ignores protection.
+            let mut rest = self.buffer.as_mut_slice();
+            for span in batch {
+                let (into, behind) = rest.split_at_mut(size(span.bytes()));
+                rest = behind;
+                copy(&self.memory, *span, into, &mut unread)?;
+            }
+        }
+        Ok(unread)
+    }
+}
+
+/// Copies a range, page by page if some of it can't be read.
+fn copy(memory: &File, span: Span, into: &mut [u8], unread: &mut Ranges) -> io::Result<()> {
+    if memory.read_exact_at(into, span.start).is_ok() {
+        return Ok(());
+    }
+    for (start, page) in (span.start..span.end).step_by(PAGE).zip(into.chunks_exact_mut(PAGE)) {
+        match memory.read_exact_at(page, start) {
+            Ok(()) => {}
+            Err(cause) if cause.raw_os_error() == Some(libc::EIO) => {
+                unread.insert(Span { start, end: start + PAGE_BYTES });
+            }
+            Err(cause) => return Err(cause),
+        }
+    }
+    Ok(())
+}
+
+/// Converts an address or size to what this machine's memory is indexed by.
+#[expect(clippy::cast_possible_truncation, reason = "this crate is for 64-bit machines")]
+const fn size(bytes: u64) -> usize {
+    bytes as usize
+}

@@ -1,0 +1,247 @@
+//! Memory that processes share without a file that has a name.
+//!
+//! The kernel doesn't tell which of its pages were written. The marks of a process are gone when the process ends, and a
+//! write through a descriptor leaves no mark. So each scan reads all of this memory, and compares each page with the
+//! checksum of what the target has.
+//!
+//! One process carries a segment for all others. It is the first that may write to the segment, has mapped all of it, and
+//! has no guard pages in it, which it could neither read nor write. If there is no such process, CRIU carries the segment.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+use twox_hash::XxHash3_64;
+
+use super::maps::segments;
+use super::pagemap::has_guards;
+use super::read::{PAGE, PageBatch};
+use super::{ProcessScan, ScanError};
+use checkpoint_process::bounded;
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+
+/// How many pages are read at a time: as many as fit a processor's cache.
+const PIECE: usize = 64;
+
+/// The shared memory of one container.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    /// The segments by their inodes.
+    segments: BTreeMap<u64, Segment>,
+}
+
+/// A segment, and the process that carries it.
+#[derive(Debug)]
+struct Segment {
+    pid: i32,
+    /// The addresses that the segment has in that process.
+    span: Span,
+    /// The checksums of the pages that the target has.
+    sums: SparseSums,
+}
+
+/// Checksums by the numbers of their pages, in groups of [`PIECE`] pages. Holes take no room: a segment of many terabytes costs
+/// its container nothing.
+#[derive(Debug, Default)]
+struct SparseSums(BTreeMap<usize, Box<[u64; PIECE]>>);
+
+impl SparseSums {
+    fn get(&self, page: usize) -> u64 {
+        self.0.get(&(page / PIECE)).map_or_else(nothing, |group| group[page % PIECE])
+    }
+
+    fn get_mut(&mut self, page: usize) -> &mut u64 {
+        &mut self.0.entry(page / PIECE).or_insert_with(|| Box::new([nothing(); PIECE]))[page % PIECE]
+    }
+
+    /// Notes that the target has nothing in these pages.
+    fn clear(&mut self, pages: Range<usize>) {
+        let mut empty = Vec::new();
+        for (number, group) in self.0.range_mut(pages.start / PIECE..pages.end.div_ceil(PIECE)) {
+            let first = number * PIECE;
+            group[pages.start.saturating_sub(first)..PIECE.min(pages.end - first)].fill(nothing());
+            empty.extend((**group == [nothing(); PIECE]).then_some(*number));
+        }
+        empty.iter().for_each(|number| drop(self.0.remove(number)));
+    }
+}
+
+impl Shared {
+    /// Finds the processes that carry the shared memory, and adds its mappings to their results.
+    pub(super) fn find(&mut self, processes: &mut [ProcessScan]) {
+        let mut before = std::mem::take(&mut self.segments);
+        let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
+        processes.sort_unstable_by_key(|found| found.process);
+        for found in processes {
+            // If the mappings can't be read, the process has ended, or CRIU carries what it shares.
+            let maps = bounded::text(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
+            for mapped in segments(&maps) {
+                if self.segments.contains_key(&mapped.inode) {
+                    continue;
+                }
+                let is_same =
+                    |known: &Segment| !found.fresh && known.pid == found.pid && known.span == mapped.span;
+                let known = before.remove(&mapped.inode).filter(is_same);
+                let segment = known.unwrap_or(Segment {
+                    pid: found.pid,
+                    span: mapped.span,
+                    sums: SparseSums::default(),
+                });
+                if let Ok(true) = segment.can_be_carried() {
+                    found.mappings.insert(segment.span);
+                    self.segments.insert(mapped.inode, segment);
+                }
+            }
+        }
+    }
+
+    /// Compares the shared memory with what the target has, and adds its pages to the results. Returns how long that took. If
+    /// `is_exact`, it must be possible.
+    pub(super) fn compare(
+        &mut self,
+        processes: &mut [ProcessScan],
+        is_exact: bool,
+    ) -> Result<Duration, ScanError> {
+        let began = Instant::now();
+        for segment in self.segments.values_mut() {
+            let Some(found) = processes.iter_mut().find(|found| found.pid == segment.pid) else { continue };
+            match segment.scan(found) {
+                Err(cause) if is_exact => return Err(ScanError::Process { pid: segment.pid, cause }),
+                // The process has ended, and the next scan finds another one.
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(began.elapsed())
+    }
+
+    /// Notes that the target has these pages now.
+    pub(super) fn sent(&mut self, pid: i32, batch: PageBatch<'_>) {
+        for (address, page) in batch.pages() {
+            if let Some(known) = self.sum_at(pid, address) {
+                *known = sum(page);
+            }
+        }
+    }
+
+    /// Notes that the target has no page there now.
+    pub(super) fn sent_nothing(&mut self, pid: i32, pages: &Ranges) {
+        for address in pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
+            if let Some(sum) = self.sum_at(pid, address) {
+                *sum = nothing();
+            }
+        }
+    }
+
+    fn sum_at(&mut self, pid: i32, address: u64) -> Option<&mut u64> {
+        let holds = |segment: &&mut Segment| {
+            segment.pid == pid && (segment.span.start..segment.span.end).contains(&address)
+        };
+        let segment = self.segments.values_mut().find(holds)?;
+        Some(segment.sums.get_mut(number(address - segment.span.start)))
+    }
+}
+
+impl Segment {
+    /// The memory, and how many pages it has.
+    fn open(&self) -> io::Result<(File, usize)> {
+        let Span { start, end } = self.span;
+        let file = File::open(format!("/proc/{}/map_files/{start:x}-{end:x}", self.pid))?;
+        let pages = number(file.metadata()?.len().next_multiple_of(PAGE_BYTES));
+        Ok((file, pages))
+    }
+
+    /// Whether the segment's process can carry all of it.
+    fn can_be_carried(&self) -> io::Result<bool> {
+        let (_, pages) = self.open()?;
+        Ok(pages <= number(self.span.bytes()) && !has_guards(self.pid, self.span)?)
+    }
+
+    /// Compares the segment with what the target has, and adds its pages to what was found in its process.
+    fn scan(&mut self, found: &mut ProcessScan) -> io::Result<()> {
+        let (file, pages) = self.open()?;
+        // The file may have grown beyond the mapping since the segment was found.
+        let pages = pages.min(number(self.span.bytes()));
+        let (mut present, mut written, mut behind) = (Ranges::new(), Ranges::new(), 0);
+        while let Some(data) = next_data(&file, behind..pages)? {
+            self.sums.clear(behind..data.start);
+            self.compare(&file, data.clone(), &mut written)?;
+            present.insert(self.span_of(data.clone()));
+            behind = data.end;
+        }
+        self.sums.clear(behind..usize::MAX);
+        found.present = found.present.union(&present);
+        found.written = found.written.union(&written);
+        Ok(())
+    }
+
+    /// Adds the pages to `written` that differ from the target's.
+    fn compare(&self, file: &File, pages: Range<usize>, written: &mut Ranges) -> io::Result<()> {
+        let mut buffer = vec![0; PIECE * PAGE];
+        for first in pages.clone().step_by(PIECE) {
+            let piece = first..pages.end.min(first + PIECE);
+            let content = &mut buffer[..piece.len() * PAGE];
+            read(file, content, first as u64 * PAGE_BYTES)?;
+            for (page, content) in piece.zip(content.chunks_exact(PAGE)) {
+                if sum(content) != self.sums.get(page) {
+                    written.insert(self.span_of(page..page + 1));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn span_of(&self, pages: Range<usize>) -> Span {
+        let address = |page: usize| self.span.start + page as u64 * PAGE_BYTES;
+        Span { start: address(pages.start), end: address(pages.end) }
+    }
+}
+
+/// The checksum of a page. Two different pages have the same one with a chance of 2^-64.
+pub(super) fn sum(page: &[u8]) -> u64 {
+    XxHash3_64::oneshot(page)
+}
+
+/// The checksum of a page of zeros. It stands for pages that the target doesn't have.
+pub(super) fn nothing() -> u64 {
+    static NOTHING: OnceLock<u64> = OnceLock::new();
+    *NOTHING.get_or_init(|| sum(&[0; PAGE]))
+}
+
+/// The next pages of the file that have content.
+fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize>>> {
+    let seek = |from: SeekFrom| match seek(file, from) {
+        Ok(offset) => Ok(Some(offset)),
+        Err(Errno::NXIO) => Ok(None),
+        Err(errno) => Err(io::Error::from(errno)),
+    };
+    let Some(start) = seek(SeekFrom::Data(within.start as u64 * PAGE_BYTES))? else { return Ok(None) };
+    let end = seek(SeekFrom::Hole(start))?.unwrap_or(start);
+    let data = number(start)..number(end.next_multiple_of(PAGE_BYTES)).min(within.end);
+    Ok(Some(data).filter(|data| !data.is_empty()))
+}
+
+/// Reads from the file. Behind the file's end there are zeros.
+fn read(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64)? {
+            0 => {
+                buffer[filled..].fill(0);
+                return Ok(());
+            }
+            more => filled += more,
+        }
+    }
+    Ok(())
+}
+
+/// Converts bytes to pages.
+fn number(bytes: u64) -> usize {
+    (bytes / PAGE_BYTES) as usize
+}

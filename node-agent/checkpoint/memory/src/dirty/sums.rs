@@ -1,0 +1,102 @@
+//! Compares pages with what the target has, where no mark of the kernel tells whether they have changed.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::num::NonZeroUsize;
+use std::thread;
+
+use super::read::{PAGE, PageBatch, read_pages};
+use super::shared::{nothing, sum};
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+
+/// The checksums of what the target has of one process's pages, by their addresses.
+#[derive(Debug, Default)]
+pub(super) struct Sums(BTreeMap<u64, u64>);
+
+impl Sums {
+    /// Notes that the target has these pages now.
+    pub(super) fn sent<'a>(&mut self, pages: impl Iterator<Item = (u64, &'a [u8])>) {
+        self.0.extend(pages.map(|(address, page)| (address, sum(page))));
+    }
+
+    /// Notes that the target has nothing in these pages now.
+    pub(super) fn sent_nothing(&mut self, pages: &Ranges) {
+        self.0.extend(addresses(pages).map(|address| (address, nothing())));
+    }
+
+    /// Those of these pages of a process that aren't as the target has them. All others are forgotten.
+    pub(super) fn changed(&mut self, pid: i32, pages: &Ranges) -> Ranges {
+        self.0.retain(|address, _| pages.contains(*address));
+        if pages.is_empty() {
+            return Ranges::new();
+        }
+        // The container may stand still meanwhile, so all processors help.
+        let workers = thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let spans: Vec<Span> = pages.iter().collect();
+        let same = thread::scope(|scope| {
+            let parts = spans.chunks(spans.len().div_ceil(workers).max(1));
+            let same = |part: &[Span]| self.same(pid, &part.iter().copied().collect());
+            let parts: Vec<_> = parts.map(|part| scope.spawn(move || same(part))).collect();
+            // What a thread couldn't compare counts as changed.
+            let parts = parts.into_iter().filter_map(|part| part.join().ok());
+            parts.fold(Ranges::new(), |all, part| all.union(&part))
+        });
+        pages.subtract(&same)
+    }
+
+    /// Those of these pages that are as the target has them.
+    fn same(&self, pid: i32, pages: &Ranges) -> Ranges {
+        let mut same = Ranges::new();
+        let mut compare = |address: u64, content: u64| {
+            if self.0.get(&address) == Some(&content) {
+                same.insert(Span { start: address, end: address + PAGE_BYTES });
+            }
+        };
+        let mut take = |batch: PageBatch<'_>| {
+            batch.pages().for_each(|(address, page)| compare(address, sum(page)));
+            Ok::<(), Infallible>(())
+        };
+        // If the process has ended, the next scan won't find it any more.
+        if let Ok(read) = read_pages(pid, pages, &Ranges::new(), &mut take) {
+            addresses(&read.zero).for_each(|address| compare(address, nothing()));
+        }
+        same
+    }
+}
+
+fn addresses(pages: &Ranges) -> impl Iterator<Item = u64> {
+    pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(number: u64) -> Ranges {
+        Ranges::from_iter([Span { start: number << 12, end: (number + 1) << 12 }])
+    }
+
+    /// A device can write to a page without a mark, and only the content tells.
+    #[test]
+    fn only_what_differs_from_the_targets_pages_has_changed() {
+        let mut memory = vec![0_u8; 4 * PAGE];
+        let begin = memory.as_ptr().addr().next_multiple_of(PAGE);
+        let offset = begin - memory.as_ptr().addr();
+        let here = |number: usize| page((begin / PAGE + number) as u64);
+        let all = here(0).union(&here(1)).union(&here(2));
+        let (mut sums, own) = (Sums::default(), std::process::id().cast_signed());
+        memory[offset] = 1;
+        memory[offset + PAGE] = 2;
+        assert_eq!(sums.changed(own, &all), all, "the target has none of them");
+        let mut send = |batch: PageBatch<'_>| {
+            sums.sent(batch.pages());
+            Ok::<(), Infallible>(())
+        };
+        read_pages(own, &all, &Ranges::new(), &mut send).unwrap();
+        sums.sent_nothing(&here(2));
+        assert_eq!(sums.changed(own, &all), Ranges::new());
+        memory[offset + PAGE] = 3;
+        memory[offset + 2 * PAGE] = 1;
+        assert_eq!(sums.changed(own, &all), here(1).union(&here(2)));
+    }
+}

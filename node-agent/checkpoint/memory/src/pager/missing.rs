@@ -1,0 +1,75 @@
+//! The missing pages of an address space, in a form that is cheap to copy.
+//!
+//! Each fork of a process needs its own list, and a list may have millions of extents. So the list is kept in pieces, which parent
+//! and child share until one of them changes a piece.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use crate::pages::{Extent, Extents};
+use checkpoint_process::ranges::Span;
+
+/// How many extents a piece has when it is made. It is divided when it has twice as many. Tests have small pieces, so that their
+/// few extents cross the borders.
+const PIECE_EXTENTS: usize = if cfg!(test) { 1 } else { 128 };
+
+/// Pieces in ascending order. None is empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Missing(Vec<Rc<Extents>>);
+
+impl Missing {
+    pub(super) fn new(all: &Extents) -> Self {
+        let mut rest = all.iter();
+        let pieces =
+            std::iter::repeat_with(|| Rc::new(rest.by_ref().take(PIECE_EXTENTS).collect::<Extents>()));
+        Self(pieces.take_while(|piece| !piece.is_empty()).collect())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The missing pages of `span`, in ascending order.
+    pub(super) fn within(&self, span: Span) -> impl Iterator<Item = Extent> + '_ {
+        self.0[self.touching(span)].iter().flat_map(move |piece| piece.within(span))
+    }
+
+    /// Adds an extent. None of its pages may be missing already.
+    pub(super) fn insert(&mut self, extent: Extent) {
+        if self.0.is_empty() {
+            self.0.push(Rc::default());
+        }
+        let at = self.touching(extent.span).start;
+        Rc::make_mut(&mut self.0[at]).insert(extent);
+        self.tidy(at);
+    }
+
+    /// Removes the pages of `span`, and returns those that were missing, in no particular order.
+    pub(super) fn remove(&mut self, span: Span) -> Vec<Extent> {
+        let mut removed = Vec::new();
+        for at in self.touching(span).rev() {
+            if self.0[at].within(span).next().is_some() {
+                removed.extend(Rc::make_mut(&mut self.0[at]).remove(span));
+                self.tidy(at);
+            }
+        }
+        removed
+    }
+
+    /// The pieces that may have pages of `span`.
+    fn touching(&self, span: Span) -> Range<usize> {
+        let begun_before = |address| {
+            self.0
+                .partition_point(|piece| piece.iter().next().is_some_and(|first| first.span.start < address))
+        };
+        begun_before(span.start).saturating_sub(1)..begun_before(span.end.max(span.start))
+    }
+
+    /// Drops a piece that is empty, and divides one that is too large.
+    fn tidy(&mut self, at: usize) {
+        if !(1..=2 * PIECE_EXTENTS).contains(&self.0[at].len()) {
+            let parts = Self::new(&self.0[at]).0;
+            self.0.splice(at..=at, parts);
+        }
+    }
+}

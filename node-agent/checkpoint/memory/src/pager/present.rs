@@ -1,0 +1,98 @@
+//! Finds out which pages of a process are present, whatever their content. Guard pages don't count, because nothing can be
+//! put there.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::sys::pagemap::{GUARD_ENTRY, Region, Scan, category, known_guard};
+
+/// How many ranges are asked for at once.
+const REGIONS: usize = 256;
+
+/// How many pages' entries are read at once, on kernels that can't scan for ranges.
+const ENTRIES: usize = 8192;
+
+/// The bits that say that a page is in memory or in swap (proc_pid_pagemap(5)).
+const THERE: u64 = 1 << 63 | 1 << 62;
+
+/// The page map of a process.
+pub(super) struct Presence {
+    pagemap: File,
+}
+
+impl Presence {
+    /// Opens the page map of process `pid`.
+    pub(super) fn of(pid: i32) -> io::Result<Self> {
+        Ok(Self { pagemap: File::open(format!("/proc/{pid}/pagemap"))? })
+    }
+
+    /// Adds the present pages of `span` to `found`.
+    pub(super) fn find(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
+        match self.scan(span, found) {
+            // Kernels before Linux 6.7 can't scan.
+            Err(cause) if cause.raw_os_error() == Some(libc::ENOTTY) => self.read(span, found),
+            done => done,
+        }
+    }
+
+    fn scan(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
+        let (there, unwanted) = (category::PRESENT | category::SWAPPED, known_guard());
+        let scan = Scan {
+            category_inverted: unwanted,
+            category_mask: unwanted,
+            category_anyof_mask: there,
+            return_mask: there,
+            ..Scan::default()
+        };
+        let mut regions = [Region::default(); REGIONS];
+        let mut rest = span;
+        while !rest.is_empty() {
+            let (count, end) = scan.run(self.pagemap.as_fd(), rest, &mut regions)?;
+            let spans = regions[..count].iter().map(|region| Span { start: region.start, end: region.end });
+            spans.for_each(|span| found.insert(span));
+            rest.start = end;
+        }
+        Ok(())
+    }
+
+    fn read(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
+        let mut entries = [0_u8; ENTRIES * 8];
+        for start in (span.start..span.end).step_by(ENTRIES * 4096) {
+            let pages = (span.end - start).div_ceil(PAGE_BYTES).min(ENTRIES as u64);
+            let wanted = &mut entries[..usize::try_from(pages).unwrap_or(ENTRIES) * 8];
+            self.pagemap.read_exact_at(wanted, start / PAGE_BYTES * 8)?;
+            for (start, entry) in (start..).step_by(4096).zip(wanted.as_chunks::<8>().0) {
+                let entry = u64::from_ne_bytes(*entry);
+                if entry & THERE != 0 && entry & GUARD_ENTRY == 0 {
+                    found.insert(Span { start, end: start + PAGE_BYTES });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_ways_find_the_same() {
+        let own = i32::try_from(std::process::id()).unwrap();
+        let presence = Presence::of(own).unwrap();
+        let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+        let (start, end) = maps.lines().find(|line| line.contains(" r-xp ")).unwrap().split_at(12);
+        let start = u64::from_str_radix(start, 16).unwrap();
+        let end = u64::from_str_radix(end[1..].split(' ').next().unwrap(), 16).unwrap();
+        let (mut scanned, mut read) = (Ranges::new(), Ranges::new());
+        // Code that has run stays where it is.
+        let span = Span { start, end };
+        presence.read(span, &mut read).unwrap();
+        presence.find(span, &mut scanned).unwrap();
+        presence.read(span, &mut read).unwrap();
+        assert!(!read.is_empty() && scanned.subtract(&read).is_empty(), "{scanned:?} {read:?}");
+    }
+}

@@ -1,0 +1,196 @@
+//! The messages between a pager and the agent that fetches memory for it, on a `SOCK_SEQPACKET` socket.
+//!
+//! The pager asks for pages. The agent answers in any order, and may answer more than once. What doesn't arrive is asked
+//! for again on the next connection. Numbers are little-endian and have eight bytes.
+
+use std::io::{self, IoSlice};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
+
+use checkpoint_process::ranges::Span;
+
+/// How many bytes of pages a message has at most.
+pub const SUPPLY_BYTES_MAX: usize = 64 << 10;
+
+const HEADER_BYTES: usize = 32;
+
+/// A request for pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Want {
+    /// The process whose pages they are, as the container numbers it.
+    pub process: u32,
+    /// The addresses of the pages at the source.
+    pub pages: Span,
+    /// Whether a thread waits for the pages.
+    pub urgent: bool,
+    /// How many bytes the pager lacks in all.
+    pub left_bytes: u64,
+}
+
+/// An answer of the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Supply<'a> {
+    /// Some pages with their contents, at most [`SUPPLY_BYTES_MAX`].
+    Pages {
+        /// The process whose pages they are.
+        process: u32,
+        /// The address of the first page at the source.
+        address: u64,
+        /// The contents of the pages.
+        bytes: &'a [u8],
+    },
+    /// Pages that have no content at the source.
+    Zero {
+        /// The process whose pages they are.
+        process: u32,
+        /// The addresses of the pages at the source.
+        pages: Span,
+    },
+    /// The missing pages are lost.
+    Lost {
+        /// The reason, for a person.
+        reason: &'a str,
+    },
+}
+
+/// One end of the connection. Its calls never wait: they fail with `WouldBlock` instead.
+#[derive(Debug)]
+pub struct Line(OwnedFd);
+
+impl AsFd for Line {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl AsRawFd for Line {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.as_raw_fd()
+    }
+}
+
+impl Line {
+    /// Takes one end of a pair of sockets, or of a connection.
+    #[must_use]
+    pub fn new(socket: OwnedFd) -> Self {
+        Self(socket)
+    }
+
+    /// For the agent: the pager's next request. `None` when the pager has closed the connection.
+    ///
+    /// # Errors
+    /// When no request is there at the moment, or the message is no request.
+    pub fn wanted(&self) -> io::Result<Option<Want>> {
+        let mut bytes = [0; HEADER_BYTES];
+        if self.receive(&mut bytes)? == 0 {
+            return Ok(None);
+        }
+        let [process, start, end, rest] = numbers(&bytes);
+        let pages = Span { start, end };
+        Ok(Some(Want { process: number(process)?, pages, urgent: rest & 1 == 1, left_bytes: rest >> 1 }))
+    }
+
+    /// For the agent: sends an answer to the pager.
+    ///
+    /// # Errors
+    /// When the connection has no room at the moment, or the pager has closed it.
+    pub fn supply(&self, supply: Supply<'_>) -> io::Result<()> {
+        match supply {
+            Supply::Pages { process, address, bytes } => {
+                self.send([0, process.into(), address, address + bytes.len() as u64], bytes)
+            }
+            Supply::Zero { process, pages } => self.send([1, process.into(), pages.start, pages.end], &[]),
+            Supply::Lost { reason } => {
+                let shown = reason.floor_char_boundary(SUPPLY_BYTES_MAX);
+                self.send([2, 0, 0, 0], &reason.as_bytes()[..shown])
+            }
+        }
+    }
+
+    /// For the pager: sends a request.
+    pub(super) fn want(&self, want: &Want) -> io::Result<()> {
+        let rest = want.left_bytes << 1 | u64::from(want.urgent);
+        self.send([want.process.into(), want.pages.start, want.pages.end, rest], &[])
+    }
+
+    /// For the pager: the agent's next answer, whose contents are put into `buffer`. `None` when the agent has closed the
+    /// connection.
+    pub(super) fn supplied<'a>(&self, buffer: &'a mut Vec<u8>) -> io::Result<Option<Supply<'a>>> {
+        buffer.resize(HEADER_BYTES + SUPPLY_BYTES_MAX, 0);
+        let length = self.receive(buffer)?;
+        let Some((header, bytes)) = buffer[..length].split_first_chunk::<HEADER_BYTES>() else {
+            return Ok(None);
+        };
+        let [kind, process, start, end] = numbers(header);
+        let (process, pages) = (number(process)?, Span { start, end });
+        match kind {
+            0 if pages.bytes() == bytes.len() as u64 => {
+                Ok(Some(Supply::Pages { process, address: start, bytes }))
+            }
+            1 => Ok(Some(Supply::Zero { process, pages })),
+            2 => Ok(Some(Supply::Lost { reason: std::str::from_utf8(bytes).map_err(io::Error::other)? })),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    fn send(&self, header: [u64; 4], bytes: &[u8]) -> io::Result<()> {
+        let header: Vec<u8> = header.iter().flat_map(|number| number.to_le_bytes()).collect();
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let parts = [IoSlice::new(&header), IoSlice::new(bytes)];
+        sendmsg(&self.0, &parts, &mut SendAncillaryBuffer::default(), flags)?;
+        Ok(())
+    }
+
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        match recv(&self.0, buffer, RecvFlags::DONTWAIT) {
+            // The other end closed the connection before it had read everything.
+            Err(rustix::io::Errno::CONNRESET) => Ok(0),
+            received => Ok(received?.0),
+        }
+    }
+}
+
+fn numbers(bytes: &[u8; HEADER_BYTES]) -> [u64; 4] {
+    let (chunks, _) = bytes.as_chunks::<8>();
+    std::array::from_fn(|at| u64::from_le_bytes(chunks[at]))
+}
+
+fn number(process: u64) -> io::Result<u32> {
+    u32::try_from(process).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+    use super::*;
+
+    fn lines() -> (Line, Line) {
+        let (a, b) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
+        (Line::new(a), Line::new(b))
+    }
+
+    #[test]
+    fn what_is_said_is_heard() {
+        let (pager, agent) = lines();
+        let pages = Span { start: 0x1000, end: 0x3000 };
+        let want = Want { process: 7, pages, urgent: true, left_bytes: 1 << 40 };
+        pager.want(&want).unwrap();
+        assert_eq!(agent.wanted().unwrap(), Some(want));
+        let bytes = vec![5; 0x2000];
+        let mut buffer = Vec::new();
+        for supply in [
+            Supply::Pages { process: 7, address: 0x1000, bytes: &bytes },
+            Supply::Zero { process: 7, pages },
+            Supply::Lost { reason: "it is gone" },
+        ] {
+            agent.supply(supply).unwrap();
+            assert_eq!(pager.supplied(&mut buffer).unwrap(), Some(supply));
+        }
+        assert_eq!(pager.supplied(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        drop(agent);
+        assert_eq!(pager.supplied(&mut buffer).unwrap(), None);
+    }
+}

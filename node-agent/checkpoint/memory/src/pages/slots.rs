@@ -1,0 +1,104 @@
+//! Allocates room for pages in the store.
+
+use std::collections::BTreeMap;
+
+use checkpoint_process::ranges::PAGE_BYTES;
+
+/// A piece of room, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Room {
+    pub(super) offset: u64,
+    pub(super) bytes: u64,
+}
+
+/// The allocator. Room exists up to `end`, and the pieces in `free` aren't used.
+#[derive(Debug, Default)]
+pub(super) struct Slots {
+    end: u64,
+    /// The free pieces: start and length. They never touch each other, nor the end.
+    free: BTreeMap<u64, u64>,
+}
+
+impl Slots {
+    /// Takes `bytes` (whole pages), in as many pieces as necessary. Free room at the lowest offsets is used first, because
+    /// that lies in memory and not on a disk. New room comes last.
+    pub(super) fn take(&mut self, bytes: u64) -> Vec<Room> {
+        debug_assert!(bytes.is_multiple_of(PAGE_BYTES), "whole pages");
+        let mut taken = Vec::new();
+        let mut wanted = bytes;
+        while wanted > 0 {
+            let Some((offset, free)) = self.free.pop_first() else {
+                taken.push(Room { offset: self.end, bytes: wanted });
+                self.end += wanted;
+                break;
+            };
+            let used = free.min(wanted);
+            if used < free {
+                self.free.insert(offset + used, free - used);
+            }
+            taken.push(Room { offset, bytes: used });
+            wanted -= used;
+        }
+        taken
+    }
+
+    /// Gives room back.
+    pub(super) fn give(&mut self, room: Room) {
+        let Room { mut offset, mut bytes } = room;
+        if let Some((before, length)) =
+            self.free.range(..offset).next_back().map(|(at, length)| (*at, *length))
+            && before + length == offset
+        {
+            self.free.remove(&before);
+            (offset, bytes) = (before, bytes + length);
+        }
+        if let Some(length) = self.free.remove(&(offset + bytes)) {
+            bytes += length;
+        }
+        if offset + bytes == self.end {
+            self.end = offset;
+        } else {
+            self.free.insert(offset, bytes);
+        }
+    }
+
+    /// The end of the room that is used.
+    pub(super) fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// How many bytes are used.
+    pub(super) fn used(&self) -> u64 {
+        self.end - self.free.values().sum::<u64>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn room(page: u64, pages: u64) -> Room {
+        Room { offset: page * PAGE_BYTES, bytes: pages * PAGE_BYTES }
+    }
+
+    #[test]
+    fn what_is_given_back_is_taken_again_lowest_first() {
+        let mut slots = Slots::default();
+        assert_eq!(slots.take(10 * PAGE_BYTES), [room(0, 10)]);
+        [room(6, 1), room(1, 2), room(8, 1)].into_iter().for_each(|room| slots.give(room));
+        assert_eq!(slots.used(), 6 * PAGE_BYTES);
+        assert_eq!(slots.take(2 * PAGE_BYTES), [room(1, 2)]);
+        assert_eq!(slots.take(3 * PAGE_BYTES), [room(6, 1), room(8, 1), room(10, 1)]);
+        assert_eq!(slots.take(0), []);
+    }
+
+    #[test]
+    fn neighbours_become_one_and_the_end_falls() {
+        let mut slots = Slots::default();
+        slots.take(6 * PAGE_BYTES);
+        [room(1, 1), room(3, 1), room(2, 1)].into_iter().for_each(|room| slots.give(room));
+        assert_eq!(slots.free, BTreeMap::from([(PAGE_BYTES, 3 * PAGE_BYTES)]));
+        slots.give(room(4, 2));
+        assert_eq!((slots.end(), slots.used()), (PAGE_BYTES, PAGE_BYTES));
+    }
+}

@@ -1,0 +1,124 @@
+//! Decides what CRIU is told. Pure: the questions to the kernel are passed in.
+
+use std::io;
+
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::sys::pagemap::{Region, Scan, category};
+
+/// How many bytes `/proc/PID/pagemap` has for a page.
+const ENTRY_BYTES: u64 = 8;
+
+/// Whether this is the scan by which CRIU finds the pages to dump. CRIU also scans for guard pages, and to see whether the
+/// kernel can scan at all.
+pub(super) fn looks_for_pages(scan: &Scan) -> bool {
+    let asked = category::PRESENT | category::SWAPPED;
+    scan.flags == 0 && scan.max_pages == 0 && scan.category_anyof_mask == asked && scan.vec_len > 0
+}
+
+/// Scans `span` without the withheld ranges, into at most `room` regions. Returns the regions, and the address at which the
+/// scan ended.
+pub(super) fn scan_rest(
+    span: Span,
+    room: usize,
+    withheld: &Ranges,
+    mut scan: impl FnMut(Span, &mut [Region]) -> io::Result<(usize, u64)>,
+) -> io::Result<(Vec<Region>, u64)> {
+    let mut regions = Vec::new();
+    for gap in Ranges::from_iter([span]).subtract(withheld).iter() {
+        let mut at = gap.start;
+        while at < gap.end {
+            let found = regions.len();
+            if found == room {
+                return Ok((regions, at));
+            }
+            let rest = Span { start: at, end: gap.end };
+            // CRIU offers room for more regions than there can be, and to clear it would take longer than the scan.
+            let most =
+                usize::try_from(rest.bytes() / PAGE_BYTES).map_or(room, |pages| room.min(found + pages));
+            regions.resize(most, Region::default());
+            let (more, end) = scan(rest, &mut regions[found..])?;
+            regions.truncate(found + more);
+            if end <= at {
+                return Err(io::Error::other("the scan did not advance"));
+            }
+            at = end;
+        }
+    }
+    Ok((regions, span.end))
+}
+
+/// Reads `bytes` bytes of the pagemap from `offset` on. The entries of withheld pages are zeros.
+pub(super) fn read_rest(
+    offset: u64,
+    bytes: usize,
+    withheld: &Ranges,
+    mut read: impl FnMut(u64, &mut [u8]) -> io::Result<()>,
+) -> io::Result<Vec<u8>> {
+    let mut entries = vec![0; bytes];
+    let address = |offset: u64| offset / ENTRY_BYTES * PAGE_BYTES;
+    let span = Span { start: address(offset), end: address(offset + bytes as u64) };
+    for gap in Ranges::from_iter([span]).subtract(withheld).iter() {
+        let within = |address: u64| {
+            usize::try_from(address / PAGE_BYTES * ENTRY_BYTES - offset).map_err(io::Error::other)
+        };
+        let (from, to) = (within(gap.start)?, within(gap.end)?);
+        read(offset + from as u64, &mut entries[from..to])?;
+    }
+    Ok(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn span(start: u64, end: u64) -> Span {
+        Span { start: start * PAGE_BYTES, end: end * PAGE_BYTES }
+    }
+
+    /// A kernel to which every other page is present, a region each.
+    fn kernel(span: Span, regions: &mut [Region]) -> io::Result<(usize, u64)> {
+        let pages = span.start / PAGE_BYTES..span.end / PAGE_BYTES;
+        let all: Vec<Region> = pages
+            .filter(|page| page % 2 == 0)
+            .map(|page| Region { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES, categories: 8 })
+            .collect();
+        let found = all.len().min(regions.len());
+        regions[..found].copy_from_slice(&all[..found]);
+        Ok((found, all.get(found).map_or(span.end, |next| next.start)))
+    }
+
+    proptest! {
+        #[test]
+        fn in_any_number_of_questions_exactly_the_rest_is_seen(
+            withheld in proptest::collection::vec((0_u64..90, 1_u64..9), 0..9),
+            room in 1_usize..20,
+        ) {
+            let withheld: Ranges = withheld.iter().map(|(start, pages)| span(*start, start + pages)).collect();
+            let asked = span(3, 77);
+            let (mut seen, mut at) = (Ranges::new(), asked.start);
+            while at < asked.end {
+                let (regions, end) = scan_rest(Span { start: at, ..asked }, room, &withheld, kernel).unwrap();
+                prop_assert!(end > at && regions.len() <= room);
+                prop_assert!(regions.iter().all(|region| region.start >= at && region.end <= end));
+                regions.iter().for_each(|region| seen.insert(Span { start: region.start, end: region.end }));
+                at = end;
+            }
+            let even = (3..77).filter(|page| page % 2 == 0).map(|page| span(page, page + 1));
+            prop_assert_eq!(seen, even.collect::<Ranges>().subtract(&withheld));
+        }
+    }
+
+    #[test]
+    fn read_entries_of_what_is_withheld_are_zero() {
+        let withheld = Ranges::from_iter([span(2, 4), span(7, 100)]);
+        let ones = |_: u64, entries: &mut [u8]| {
+            entries.fill(1);
+            Ok(())
+        };
+        let entries = read_rest(ENTRY_BYTES, 8 * 8, &withheld, ones).unwrap();
+        let present: Vec<usize> = (0..8).filter(|page| entries[page * 8] == 1).map(|page| page + 1).collect();
+        assert_eq!(present, [1, 4, 5, 6]);
+    }
+}

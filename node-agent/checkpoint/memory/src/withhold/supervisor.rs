@@ -1,0 +1,198 @@
+//! The thread that answers CRIU's questions.
+
+use checkpoint_process::{bounded, vmas};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{io, thread};
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+use super::answer::{looks_for_pages, read_rest, scan_rest};
+use super::gate::Gate;
+use super::{Carried, filter};
+use crate::dirty::maps;
+use checkpoint_process::inject::{InjectError, Visit};
+use checkpoint_process::ranges::{Ranges, Span};
+use checkpoint_process::sys::notify::{self, Call, Reply};
+use checkpoint_process::sys::pagemap::{Region, Scan};
+
+/// How many bytes of a pagemap are read for CRIU at a time at most: those of 32 GiB.
+const MOST_READ: u64 = 64 << 20;
+
+/// Keeps the memory `carried` from the CRIU that runs as process `criu`, dumps to the directory `images`, and waits for an
+/// answer of ours. This lasts until that CRIU ends. The returned flag says whether it has begun.
+pub fn withhold(criu: i32, images: &Path, carried: Carried) -> Result<Arc<AtomicBool>, InjectError> {
+    let begun = Arc::new(AtomicBool::new(false));
+    // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS` the kernel holds nobody up, and CRIU dumps the memory, too. That takes time,
+    // and does no other harm.
+    let Ok(gate) = Gate::close(images) else { return Ok(begun) };
+    let (visit, criu) = (Visit::to(criu)?, Watched::new(criu)?);
+    let tell = Arc::clone(&begun);
+    let run = move || {
+        // This thread alone traces CRIU. If it fails, CRIU dumps the memory, too.
+        if let Ok(listener) = filter::install_at(gate, visit, criu.process.as_fd()) {
+            tell.store(true, Ordering::Relaxed);
+            let segments = segments(&carried);
+            Supervisor { criu, listener, carried, segments }.run();
+        }
+    };
+    thread::Builder::new().name("withhold".to_owned()).spawn(run).map_err(InjectError::Thread)?;
+    Ok(begun)
+}
+
+/// The CRIU that is answered.
+struct Watched {
+    pid: i32,
+    process: OwnedFd,
+    memory: File,
+}
+
+struct Supervisor {
+    criu: Watched,
+    listener: OwnedFd,
+    carried: Carried,
+    /// The inodes of shared memory that is carried.
+    segments: BTreeSet<u64>,
+}
+
+/// The inodes of the shared memory that is carried, whichever process carries it.
+fn segments(carried: &Carried) -> BTreeSet<u64> {
+    let of = |(pid, ranges): (&i32, &Ranges)| {
+        // If a process's mappings can't be read, CRIU carries its shared memory, too.
+        let maps = bounded::text(format!("/proc/{pid}/maps")).unwrap_or_default();
+        let ours = maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
+        ours.map(|segment| segment.inode).collect::<Vec<_>>()
+    };
+    carried.iter().flat_map(of).collect()
+}
+
+impl Watched {
+    fn new(pid: i32) -> Result<Self, InjectError> {
+        let failed = |cause: io::Error| InjectError::Trace { pid, what: "watch", cause };
+        let process = Pid::from_raw(pid)
+            .ok_or(rustix::io::Errno::SRCH)
+            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
+            .map_err(|errno| failed(errno.into()))?;
+        let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
+        Ok(Self { pid, process, memory: memory.map_err(failed)? })
+    }
+}
+
+impl Supervisor {
+    /// Answers until CRIU and all processes that it has forked have ended.
+    fn run(&self) {
+        notify::take_turns(self.listener.as_fd());
+        while self.is_asked() {
+            // An interrupted call can't be received or answered any more.
+            if let Ok(call) = notify::receive(self.listener.as_fd()) {
+                let reply = self.answer(&call).unwrap_or(Reply::GoesOn);
+                let _gone = notify::reply(self.listener.as_fd(), &call, reply);
+            }
+        }
+    }
+
+    fn is_asked(&self) -> bool {
+        let mut watched = [PollFd::new(&self.listener, PollFlags::IN)];
+        loop {
+            match poll(&mut watched, None) {
+                Ok(_) => return watched[0].revents().contains(PollFlags::IN),
+                Err(rustix::io::Errno::INTR) => {}
+                Err(_) => return false,
+            }
+        }
+    }
+
+    /// The answer to a call. An error means that the kernel has to answer.
+    fn answer(&self, call: &Call) -> io::Result<Reply> {
+        match i64::from(call.number) {
+            libc::SYS_openat => return self.answer_open(call),
+            libc::SYS_lseek => return self.answer_seek(call),
+            _ => {}
+        }
+        let Some((pagemap, withheld)) = self.subject(call)? else { return Ok(Reply::GoesOn) };
+        if i64::from(call.number) == libc::SYS_ioctl {
+            self.answer_scan(call, &pagemap, withheld)
+        } else {
+            self.answer_read(call, &pagemap, withheld)
+        }
+    }
+
+    /// Gives CRIU the mappings of a process whose memory is withheld, without the figures for which the kernel would look
+    /// at all pages.
+    fn answer_open(&self, call: &Call) -> io::Result<Reply> {
+        let [dir, path, ..] = call.arguments;
+        let mut name = [0; filter::MAPPINGS.len()];
+        self.criu.memory.read_exact_at(&mut name, path)?;
+        if call.pid != self.criu.pid || name != filter::MAPPINGS {
+            return Ok(Reply::GoesOn);
+        }
+        let dir = fs::read_link(format!("/proc/{}/fd/{dir}", self.criu.pid))?;
+        let pid = dir.file_name().and_then(|name| name.to_str()?.parse().ok());
+        let Some(pid) = pid.filter(|pid| self.carried.contains_key(pid)) else { return Ok(Reply::GoesOn) };
+        let file = rustix::fs::memfd_create("smaps", rustix::fs::MemfdFlags::CLOEXEC)?;
+        File::from(file.try_clone()?).write_all_at(vmas::smaps(pid)?.as_bytes(), 0)?;
+        notify::give(self.listener.as_fd(), call, file.as_fd()).map(|()| Reply::Given)
+    }
+
+    /// Answers that carried shared memory has no data. For shared memory of System V a fork of CRIU asks.
+    fn answer_seek(&self, call: &Call) -> io::Result<Reply> {
+        let subject = fs::metadata(format!("/proc/{}/fd/{}", call.pid, call.arguments[0]))?;
+        let is_carried = self.segments.contains(&subject.ino()) && maps::is_shared_memory(subject.dev());
+        Ok(if is_carried { Reply::Returns(-i64::from(libc::ENXIO)) } else { Reply::GoesOn })
+    }
+
+    /// The pagemap that a call is about, and what is withheld of its process.
+    fn subject(&self, call: &Call) -> io::Result<Option<(OwnedFd, &Ranges)>> {
+        // Helpers that CRIU forks have the filter, too, and numbers of descriptors of their own.
+        if call.pid != self.criu.pid {
+            return Ok(None);
+        }
+        let number = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
+        let path = fs::read_link(format!("/proc/{}/fd/{number}", self.criu.pid))?;
+        let pid =
+            path.to_str().and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
+        let Some(withheld) = pid.and_then(|pid: i32| self.carried.get(&pid)) else { return Ok(None) };
+        Ok(Some((pidfd_getfd(self.criu.process.as_fd(), number, PidfdGetfdFlags::empty())?, withheld)))
+    }
+
+    fn answer_scan(&self, call: &Call, pagemap: &OwnedFd, withheld: &Ranges) -> io::Result<Reply> {
+        let at = call.arguments[2];
+        let mut words = [0; 96];
+        self.criu.memory.read_exact_at(&mut words, at)?;
+        let mut scan = Scan::decode(&words);
+        let span = Span { start: scan.start, end: scan.end };
+        if !looks_for_pages(&scan) || withheld.within(span).next().is_none() {
+            return Ok(Reply::GoesOn);
+        }
+        let room = usize::try_from(scan.vec_len).map_err(io::Error::other)?;
+        let kernel = |span: Span, regions: &mut [Region]| scan.run(pagemap.as_fd(), span, regions);
+        let (regions, walk_end) = scan_rest(span, room, withheld, kernel)?;
+        scan.walk_end = walk_end;
+        self.write(call, scan.vec, &regions.iter().flat_map(|region| region.encode()).collect::<Vec<u8>>())?;
+        self.write(call, at, &scan.encode())?;
+        Ok(Reply::Returns(regions.len() as i64))
+    }
+
+    fn answer_read(&self, call: &Call, pagemap: &OwnedFd, withheld: &Ranges) -> io::Result<Reply> {
+        let [_, buffer, bytes, offset, ..] = call.arguments;
+        let bytes = usize::try_from(bytes.min(MOST_READ)).map_err(io::Error::other)?;
+        let pagemap = File::from(pagemap.try_clone()?);
+        let entries = read_rest(offset, bytes, withheld, |at, into| pagemap.read_exact_at(into, at))?;
+        self.write(call, buffer, &entries)?;
+        Ok(Reply::Returns(bytes as i64))
+    }
+
+    /// Writes to CRIU's memory, if its call still waits.
+    fn write(&self, call: &Call, address: u64, bytes: &[u8]) -> io::Result<()> {
+        if !notify::is_waiting(self.listener.as_fd(), call) {
+            return Err(io::Error::other("the call is gone"));
+        }
+        self.criu.memory.write_all_at(bytes, address)
+    }
+}

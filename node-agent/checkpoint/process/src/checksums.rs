@@ -1,0 +1,197 @@
+//! Checksums of whole contents, for `verify: contents`. Both nodes compute them from what they have, and neither asks a
+//! tracker what has changed.
+//!
+//! Zeros, holes and absent pages are all the same here, because an application can't tell them apart by reading.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+const PAGE: usize = 4096;
+/// How precisely a difference is located.
+const REGION_BYTES: u64 = 1 << 20;
+/// How many items and regions there may be. The container chooses their number, and the agent holds them in memory.
+const ENTRIES_MAX: usize = 4 << 20;
+/// How many differences a message names.
+const NAMED_DIFFERENCES_MAX: usize = 3;
+
+/// The checksums of named items, such as a file or the memory of a process.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Checksums {
+    items: BTreeMap<String, Item>,
+    #[serde(skip)]
+    entries: usize,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Item {
+    /// What must be equal beside the content, such as a file's mode and size.
+    attributes: String,
+    /// The checksum of each region that isn't all zeros, by its number.
+    regions: BTreeMap<u64, u64>,
+}
+
+/// The contents on the two nodes aren't the same.
+#[derive(Debug, thiserror::Error)]
+#[error("content verification failed: {0}")]
+pub struct ContentsDiffer(String);
+
+impl Checksums {
+    /// The checksums of a volume's image, as it is on the disk.
+    ///
+    /// # Errors
+    /// When the image can't be read.
+    pub fn of_image(name: &str, path: &Path) -> io::Result<Self> {
+        let (image, mut sums) = (File::open(path)?, Self::default());
+        let size = image.metadata()?.len();
+        fadvise(&image, 0, None, Advice::DontNeed)?;
+        sums.describe(name, format!("{size} bytes"))?;
+        sums.add_file(name, &image, 0..size, 0)?;
+        fadvise(&image, 0, None, Advice::DontNeed)?;
+        Ok(sums)
+    }
+
+    /// Compares the source's checksums with the target's.
+    ///
+    /// # Errors
+    /// Names the first places that differ.
+    pub fn compare(&self, target: &Self) -> Result<(), ContentsDiffer> {
+        let names: BTreeSet<&String> = self.items.keys().chain(target.items.keys()).collect();
+        let mut differences = names.into_iter().filter_map(|name| {
+            Some(format!("{name} {}", difference(self.items.get(name), target.items.get(name))?))
+        });
+        let mut named: Vec<_> = differences.by_ref().take(NAMED_DIFFERENCES_MAX).collect();
+        named.extend(
+            Some(differences.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")),
+        );
+        if named.is_empty() { Ok(()) } else { Err(ContentsDiffer(named.join("; "))) }
+    }
+
+    /// Adds an item. This must come before its content.
+    pub fn describe(&mut self, name: &str, attributes: String) -> io::Result<()> {
+        // A long path counts as several entries.
+        self.count(1 + (name.len() + attributes.len()) / 128)?;
+        self.items.insert(name.to_owned(), Item { attributes, regions: BTreeMap::new() });
+        Ok(())
+    }
+
+    /// Adds content at a page-aligned position. The order of the calls doesn't matter.
+    pub fn add(&mut self, name: &str, position: u64, bytes: &[u8]) -> io::Result<()> {
+        let regions = &mut self.items.get_mut(name).ok_or(io::ErrorKind::NotFound)?.regions;
+        let known = regions.len();
+        for (at, page) in (position..).step_by(PAGE).zip(bytes.chunks(PAGE)) {
+            if page != &[0; PAGE][..page.len()] {
+                let sum = regions.entry(at / REGION_BYTES).or_default();
+                *sum = sum.wrapping_add(XxHash3_64::oneshot_with_seed(at, page));
+            }
+        }
+        let added = regions.len() - known;
+        self.count(added)
+    }
+
+    /// Adds a page-aligned range of a file, as if it began at `position`. Holes aren't read: that would fill them in shared memory.
+    pub fn add_file(&mut self, name: &str, file: &File, range: Range<u64>, position: u64) -> io::Result<()> {
+        let mut buffer = Vec::new();
+        for_each_extent(file, range.clone(), |Range { start: mut at, end }| {
+            while at < end {
+                buffer.resize(usize::try_from((end - at).min(REGION_BYTES)).unwrap_or(PAGE), 0);
+                file.read_exact_at(&mut buffer, at)?;
+                self.add(name, position + (at - range.start), &buffer)?;
+                at += buffer.len() as u64;
+            }
+            Ok(())
+        })
+    }
+
+    fn count(&mut self, entries: usize) -> io::Result<()> {
+        self.entries += entries;
+        if self.entries > ENTRIES_MAX {
+            return Err(io::Error::other(format!("more than {ENTRIES_MAX} files and MiB can't be verified")));
+        }
+        Ok(())
+    }
+}
+
+/// Visits the parts of a page-aligned range that aren't holes. Each starts at a page, and ends at one or with the file.
+pub fn for_each_extent(
+    file: &File,
+    range: Range<u64>,
+    mut visit: impl FnMut(Range<u64>) -> io::Result<()>,
+) -> io::Result<()> {
+    let (mut at, end) = (range.start, range.end.min(file.metadata()?.len()));
+    while at < end {
+        let start = match seek(file, SeekFrom::Data(at)) {
+            Err(Errno::NXIO) => break,
+            start => start?,
+        };
+        if start >= end {
+            break;
+        }
+        at = seek(file, SeekFrom::Hole(start))?.next_multiple_of(PAGE as u64).min(end);
+        visit(start - start % PAGE as u64..at)?;
+    }
+    Ok(())
+}
+
+/// How an item differs, as the rest of a sentence that begins with its name.
+fn difference(source: Option<&Item>, target: Option<&Item>) -> Option<String> {
+    let (source, target) = match (source, target) {
+        (Some(source), Some(target)) => (source, target),
+        (Some(_), None) => return Some("is missing on the target".to_owned()),
+        (None, _) => return Some("exists only on the target".to_owned()),
+    };
+    if source.attributes != target.attributes {
+        return Some(format!(
+            "has {} on the source, and {} on the target",
+            source.attributes, target.attributes
+        ));
+    }
+    let all = source.regions.keys().chain(target.regions.keys());
+    let different: BTreeSet<_> = all.filter(|at| source.regions.get(at) != target.regions.get(at)).collect();
+    let first = different.first()?.saturating_mul(REGION_BYTES);
+    let others =
+        if different.len() > 1 { format!(" and in {} more", different.len() - 1) } else { String::new() };
+    Some(format!("differs in the MiB at {first:#x}{others}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn of_file(size: u64, content: &[(u64, &[u8])]) -> Checksums {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(size).unwrap();
+        content.iter().for_each(|(offset, data)| file.as_file().write_all_at(data, *offset).unwrap());
+        Checksums::of_image("disk", file.path()).unwrap()
+    }
+
+    #[test]
+    fn differences_are_located_and_zeros_are_holes() {
+        let (size, a, b) = (3 * MIB + 5, (MIB, &b"a"[..]), (3 * MIB + 4, &b"b"[..]));
+        for (target, expected) in [
+            (of_file(size, &[a, b, (2 * MIB, &[0; 9000])]), None),
+            (of_file(size, &[a]), Some("disk differs in the MiB at 0x300000")),
+            (of_file(size, &[a, b, (7, b"x")]), Some("disk differs in the MiB at 0x0")),
+            (of_file(size, &[(MIB + 4096, b"a")]), Some("disk differs in the MiB at 0x100000 and in 1 more")),
+            (
+                of_file(size + 1, &[a, b]),
+                Some("disk has 3145733 bytes on the source, and 3145734 bytes on the target"),
+            ),
+            (Checksums::default(), Some("disk is missing on the target")),
+        ] {
+            let found = of_file(size, &[a, b]).compare(&target).err();
+            assert_eq!(found.as_ref().map(|found| found.0.as_str()), expected);
+        }
+        assert!(Checksums::default().compare(&of_file(1, &[])).is_err());
+    }
+}

@@ -1,0 +1,70 @@
+//! Stops a whole process for a moment.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use super::InjectError;
+use super::wait::{Tracee, is_alive};
+use crate::sys::ptrace;
+
+/// How long all threads together may take to stop. Those that have stopped stand still meanwhile.
+const PATIENCE: Duration = Duration::from_millis(100);
+
+/// Stops every thread of `pid`, does `work`, and lets them go on.
+///
+/// # Errors
+/// When a thread doesn't stop in time, because it waits for something that can't be interrupted. `work` has not been called
+/// then.
+pub fn halted<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, InjectError> {
+    // A thread of its own traces the process, for the reasons that `visit` has. When it ends, the kernel lets go of all
+    // threads.
+    thread::scope(|scope| {
+        let tracer = thread::Builder::new().name("halt".to_owned()).spawn_scoped(scope, move || {
+            let seize = |cause: io::Error| InjectError::Seize { pid, cause };
+            let process = Pid::from_raw(pid)
+                .ok_or(rustix::io::Errno::SRCH)
+                .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
+                .map_err(|errno| seize(errno.into()))?;
+            stop_all(pid, &process)?;
+            Ok(work())
+        });
+        let tracer = tracer.map_err(InjectError::Thread)?;
+        tracer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Stops threads until none runs. A thread that still runs can start another one.
+fn stop_all(pid: i32, process: &OwnedFd) -> Result<(), InjectError> {
+    let deadline = Instant::now() + PATIENCE;
+    let mut stopped = BTreeSet::new();
+    loop {
+        let threads = threads(pid).map_err(|cause| InjectError::Seize { pid, cause })?;
+        let running: Vec<i32> = threads.into_iter().filter(|thread| stopped.insert(*thread)).collect();
+        if running.is_empty() {
+            return Ok(());
+        }
+        for thread in running {
+            stop(pid, thread, process, deadline)?;
+        }
+    }
+}
+
+fn stop(pid: i32, thread: i32, process: &OwnedFd, deadline: Instant) -> Result<(), InjectError> {
+    let stopped = ptrace::seize(thread)
+        .and_then(|()| ptrace::interrupt(thread))
+        .map_err(|cause| InjectError::Seize { pid, cause })
+        .and_then(|()| Tracee { pid: thread, process }.await_first_stop(deadline));
+    // A thread that has ended, or is about to end, writes nothing any more.
+    if stopped.is_err() && !is_alive(thread) { Ok(()) } else { stopped }
+}
+
+fn threads(pid: i32) -> io::Result<Vec<i32>> {
+    let names = fs::read_dir(format!("/proc/{pid}/task"))?;
+    Ok(names.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+}

@@ -1,0 +1,56 @@
+//! System calls that have no safe wrapper. This file has the TCP socket options; the modules reach into other processes.
+#![expect(unsafe_code, reason = "these calls have no safe wrapper")]
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+pub mod fork;
+pub mod notify;
+pub mod pagemap;
+pub mod process;
+pub mod protect;
+pub mod ptrace;
+pub mod sched;
+pub mod socket;
+pub mod terminal;
+pub mod timer;
+pub mod uffd;
+
+/// Whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`). Sockets of other kinds answer with an error.
+pub fn is_in_repair(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(tcp_option(socket, libc::TCP_REPAIR)? != 0)
+}
+
+/// For how many seconds a listener leaves silent clients to the kernel (tcp(7), `TCP_DEFER_ACCEPT`).
+pub fn deferred_seconds(socket: BorrowedFd<'_>) -> io::Result<u32> {
+    tcp_option(socket, libc::TCP_DEFER_ACCEPT).map(i32::unsigned_abs)
+}
+
+fn tcp_option(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<libc::c_int> {
+    let mut value = [0; size_of::<libc::c_int>()];
+    socket::get(socket, (libc::IPPROTO_TCP, option), &mut value)?;
+    Ok(libc::c_int::from_ne_bytes(value))
+}
+
+/// Whether the kernel speaks another protocol on top of a TCP socket, such as TLS (`TCP_ULP` of linux/tcp.h). The answer is
+/// no for sockets of other kinds, and on kernels without such protocols.
+pub fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
+    const TCP_ULP: libc::c_int = 31;
+    // The value of `TCP_ULP_NAME_MAX` in net/tcp.h.
+    let mut name = [0_u8; 16];
+    socket::get(socket, (libc::IPPROTO_TCP, TCP_ULP), &mut name).is_ok() && name[0] != 0
+}
+
+/// How many bytes a socket was given to send that its peer hasn't acknowledged yet (tcp(7), `SIOCOUTQ`).
+pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<libc::c_int> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: `bytes` outlives the call, and the kernel writes one int. `SIOCOUTQ` has the value of `TIOCOUTQ`.
+    let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    if done == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Takes a TCP socket out of repair mode. The kernel then sends a window probe to the peer.
+pub fn leave_repair(socket: BorrowedFd<'_>) -> io::Result<()> {
+    let off: libc::c_int = 0;
+    socket::set(socket, (libc::IPPROTO_TCP, libc::TCP_REPAIR), &off.to_ne_bytes())
+}

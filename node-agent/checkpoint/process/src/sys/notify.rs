@@ -1,0 +1,83 @@
+//! Answers system calls of another process (seccomp_unotify(2)).
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+const RECEIVE: libc::c_ulong = 0xc050_2100;
+const SEND: libc::c_ulong = 0xc018_2101;
+const IS_VALID: libc::c_ulong = 0x4008_2102;
+const ADD_DESCRIPTOR: libc::c_ulong = 0x4018_2103;
+const SET_FLAGS: libc::c_ulong = 0x4008_2104;
+
+/// The value of `SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP`.
+const SAME_PROCESSOR: u64 = 1;
+
+/// A system call that waits for an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Call {
+    pub(crate) id: u64,
+    pub pid: i32,
+    pub number: i32,
+    pub arguments: [u64; 6],
+}
+
+/// The answer to a system call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reply {
+    /// The kernel doesn't make the call, and the call returns this value.
+    Returns(i64),
+    /// The kernel makes the call.
+    GoesOn,
+    /// The call has already been answered by [`give`].
+    Given,
+}
+
+/// Lets the two processes take turns on one processor. That is quicker than to wake another processor (Linux 6.6).
+pub fn take_turns(listener: BorrowedFd<'_>) {
+    // SAFETY: the request takes an integer. A kernel that doesn't know it refuses, and nothing has changed.
+    let _known = unsafe { libc::ioctl(listener.as_raw_fd(), SET_FLAGS, SAME_PROCESSOR) };
+}
+
+/// Receives the next call.
+pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Call> {
+    // SAFETY: a structure of integers, for which zero is a value, and the one the kernel wants.
+    let mut found: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    // SAFETY: `found` is what this request writes to, and outlives the call.
+    let done = unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut found) };
+    if done != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(Call { id: found.id, pid: found.pid.cast_signed(), number: found.data.nr, arguments: found.data.args })
+}
+
+/// Whether the call still waits. Only then is what we know of its process still true.
+pub fn is_waiting(listener: BorrowedFd<'_>, call: &Call) -> bool {
+    // SAFETY: the request reads one 64-bit number, which outlives the call.
+    unsafe { libc::ioctl(listener.as_raw_fd(), IS_VALID, &raw const call.id) == 0 }
+}
+
+/// Answers a call.
+pub fn reply(listener: BorrowedFd<'_>, call: &Call, reply: Reply) -> io::Result<()> {
+    #[expect(clippy::cast_possible_truncation, reason = "the flag is 1")]
+    const GO_ON: u32 = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
+    let (val, flags) = match reply {
+        Reply::Returns(value) => (value, 0),
+        Reply::GoesOn => (0, GO_ON),
+        Reply::Given => return Ok(()),
+    };
+    let mut response = libc::seccomp_notif_resp { id: call.id, val, error: 0, flags };
+    // SAFETY: `response` is what this request reads, and outlives the call.
+    let done = unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw mut response) };
+    if done != 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Answers a call with a duplicate of `fd`. The call returns the duplicate's number in that process.
+pub fn give(listener: BorrowedFd<'_>, call: &Call, fd: BorrowedFd<'_>) -> io::Result<()> {
+    #[expect(clippy::cast_possible_truncation, reason = "the flag is 2")]
+    const ANSWER: u32 = libc::SECCOMP_ADDFD_FLAG_SEND as u32;
+    // struct seccomp_notif_addfd: the call, flags, our descriptor, its number there (any), its flags there (none).
+    let words = [call.id, u64::from(ANSWER) | u64::from(fd.as_raw_fd().cast_unsigned()) << 32, 0];
+    // SAFETY: `words` is the structure that this request reads, on a little-endian machine, and outlives the call.
+    let done = unsafe { libc::ioctl(listener.as_raw_fd(), ADD_DESCRIPTOR, words.as_ptr()) };
+    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}

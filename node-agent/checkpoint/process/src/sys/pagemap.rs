@@ -1,0 +1,175 @@
+//! Scans `/proc/PID/pagemap` by `PAGEMAP_SCAN` (Documentation/admin-guide/mm/pagemap.rst; Linux 6.7).
+
+use std::fs::File;
+use std::hint::black_box;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::ptr;
+use std::sync::OnceLock;
+
+use crate::ranges::{PAGE_BYTES, Span};
+
+/// The size of a page in bytes.
+const PAGE: usize = 4096;
+
+/// The request `_IOWR('f', 16, struct pm_scan_arg)`.
+pub const PAGEMAP_SCAN: libc::c_ulong = 0xc060_6610;
+
+/// The categories of pages.
+pub mod category {
+    /// The page has been written since it was protected, or was never protected.
+    pub const WRITTEN: u64 = 1 << 1;
+    /// The page is a file's, or is memory that processes share.
+    pub const FILE: u64 = 1 << 2;
+    /// The page is in memory.
+    pub const PRESENT: u64 = 1 << 3;
+    /// The page is in swap.
+    pub const SWAPPED: u64 = 1 << 4;
+    /// The page is the kernel's page of zeros.
+    pub const ZERO: u64 = 1 << 5;
+    /// The page is a guard page, which must not be touched (`MADV_GUARD_INSTALL`; Linux 6.15). It has no content, and the
+    /// kernel also counts it as swapped.
+    pub const GUARD: u64 = 1 << 8;
+}
+
+/// The bit of an entry of `/proc/PID/pagemap` that marks a guard page ([`category::GUARD`]). Earlier kernels never set it.
+pub const GUARD_ENTRY: u64 = 1 << 58;
+
+/// The category of guard pages, if this kernel knows it, and else no category. A scan for an unknown category fails.
+pub fn known_guard() -> u64 {
+    static GUARD: OnceLock<u64> = OnceLock::new();
+    *GUARD.get_or_init(|| if is_known(category::GUARD) { category::GUARD } else { 0 })
+}
+
+/// Whether this kernel can scan for these categories.
+pub fn is_known(categories: u64) -> bool {
+    let scan = Scan { return_mask: categories, ..Scan::default() };
+    let span = Span { start: PAGE_BYTES, end: 2 * PAGE_BYTES };
+    File::open("/proc/self/pagemap")
+        .and_then(|file| scan.run(file.as_fd(), span, &mut [Region::default()]))
+        .is_ok()
+}
+
+/// What a scan does besides looking.
+pub mod flag {
+    /// The scan protects the pages that it finds against writes.
+    pub const PROTECT: u64 = 1 << 0;
+    /// The scan fails with `EPERM` if a mapping isn't registered for that.
+    pub const ALL_REGISTERED: u64 = 1 << 1;
+}
+
+/// Neighbouring pages of the same categories.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Region {
+    pub start: u64,
+    pub end: u64,
+    pub categories: u64,
+}
+
+/// The argument of the request: `struct pm_scan_arg`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Scan {
+    pub size: u64,
+    pub flags: u64,
+    pub start: u64,
+    pub end: u64,
+    pub walk_end: u64,
+    pub vec: u64,
+    pub vec_len: u64,
+    pub max_pages: u64,
+    pub category_inverted: u64,
+    pub category_mask: u64,
+    pub category_anyof_mask: u64,
+    pub return_mask: u64,
+}
+
+impl Region {
+    /// Encodes the region as it lies in memory.
+    pub fn encode(self) -> [u8; 24] {
+        words([self.start, self.end, self.categories])
+    }
+}
+
+impl Scan {
+    /// Decodes an argument that was read from another process's memory.
+    pub fn decode(bytes: &[u8; 96]) -> Self {
+        let (words, _) = bytes.as_chunks::<8>();
+        let word = |at: usize| u64::from_ne_bytes(words[at]);
+        Self {
+            size: word(0),
+            flags: word(1),
+            start: word(2),
+            end: word(3),
+            walk_end: word(4),
+            vec: word(5),
+            vec_len: word(6),
+            max_pages: word(7),
+            category_inverted: word(8),
+            category_mask: word(9),
+            category_anyof_mask: word(10),
+            return_mask: word(11),
+        }
+    }
+
+    /// Encodes the argument as it lies in memory.
+    pub fn encode(self) -> [u8; 96] {
+        words([
+            self.size,
+            self.flags,
+            self.start,
+            self.end,
+            self.walk_end,
+            self.vec,
+            self.vec_len,
+            self.max_pages,
+            self.category_inverted,
+            self.category_mask,
+            self.category_anyof_mask,
+            self.return_mask,
+        ])
+    }
+
+    /// Scans `span`. Returns the number of regions that were found, and the address at which the scan stopped. It stops
+    /// early when `regions` is full.
+    pub fn run(
+        mut self,
+        pagemap: BorrowedFd<'_>,
+        span: Span,
+        regions: &mut [Region],
+    ) -> io::Result<(usize, u64)> {
+        self.size = size_of::<Self>() as u64;
+        (self.start, self.end, self.walk_end) = (span.start, span.end, span.start);
+        self.vec = regions.as_mut_ptr().expose_provenance() as u64;
+        self.vec_len = regions.len() as u64;
+        // SAFETY: `self` is the argument this request takes, and `vec` points to `vec_len` regions; both outlive the call.
+        let found = unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut self) };
+        let found = usize::try_from(found).map_err(|_| io::Error::last_os_error())?;
+        Ok((found, self.walk_end))
+    }
+}
+
+/// Calls `look` with the address of a page of this process that has been read and never written.
+pub fn with_page_of_zeros<T>(look: impl FnOnce(u64) -> T) -> io::Result<T> {
+    let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+    // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
+    let page = unsafe { libc::mmap(ptr::null_mut(), PAGE, libc::PROT_READ, kind, -1, 0) };
+    if page == libc::MAP_FAILED {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: mapped above, readable.
+    black_box(unsafe { page.cast::<u8>().read_volatile() });
+    let result = look(page.expose_provenance() as u64);
+    // SAFETY: mapped above; nobody else has its address any more.
+    let _always_succeeds = unsafe { libc::munmap(page, PAGE) };
+    Ok(result)
+}
+
+fn words<const WORDS: usize, const BYTES: usize>(words: [u64; WORDS]) -> [u8; BYTES] {
+    let mut bytes = [0; BYTES];
+    for (into, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
+        *into = word.to_ne_bytes();
+    }
+    bytes
+}

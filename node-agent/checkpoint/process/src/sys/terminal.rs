@@ -1,0 +1,12 @@
+//! Asks a terminal which one it is (ioctl_tty(2)).
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+/// The device number of a terminal's slave, also if the descriptor is of the master or of `/dev/tty`.
+pub fn slave_device(terminal: BorrowedFd<'_>) -> io::Result<u64> {
+    let mut device: libc::c_uint = 0;
+    // SAFETY: `device` outlives the call, and the kernel writes one unsigned int.
+    let done = unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCGDEV, &raw mut device) };
+    if done == 0 { Ok(device.into()) } else { Err(io::Error::last_os_error()) }
+}

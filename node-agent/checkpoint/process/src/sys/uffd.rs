@@ -1,0 +1,160 @@
+//! A userfaultfd(2), as used by the process that fills the memory (ioctl_userfaultfd(2)).
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+
+use crate::ranges::{PAGE_BYTES, Span};
+
+/// The request `USERFAULTFD_IOC_NEW`. On a descriptor of `/dev/userfaultfd` it makes a userfaultfd for the caller's memory.
+pub const NEW: u64 = 0xaa00;
+
+const HANDSHAKE: libc::c_ulong = 0xc018_aa3f;
+const REGISTER: libc::c_ulong = 0xc020_aa00;
+const WAKE: libc::c_ulong = 0x8010_aa02;
+const COPY: libc::c_ulong = 0xc028_aa03;
+const ZERO: libc::c_ulong = 0xc020_aa04;
+const WRITE_PROTECT: libc::c_ulong = 0xc018_aa06;
+
+/// The version of the interface.
+const API: u64 = 0xaa;
+
+/// The features `UFFD_FEATURE_EVENT_{FORK,REMAP,REMOVE,UNMAP}`.
+const EVENTS: u64 = 1 << 1 | 1 << 2 | 1 << 3 | 1 << 6;
+
+/// The mode `UFFDIO_REGISTER_MODE_MISSING`.
+const MISSING: u64 = 1;
+
+/// The size of `struct uffd_msg`.
+const MESSAGE_BYTES: usize = 32;
+
+/// How many messages are read at once.
+const MESSAGES: usize = 16;
+
+/// The userfaultfd of one address space.
+#[derive(Debug)]
+pub struct Uffd(OwnedFd);
+
+/// A message of the kernel about an address space. The thread that has caused it waits until the message has been read.
+#[derive(Debug)]
+pub enum Message {
+    /// A thread has touched a missing page, and waits for it.
+    Fault { address: u64 },
+    /// The process has forked. This is the userfaultfd of the child's memory.
+    Forked(Uffd),
+    /// Memory has moved to other addresses.
+    Moved { from: u64, to: u64, bytes: u64 },
+    /// The contents of these pages are gone. The pages are still mapped.
+    Removed(Span),
+    /// These addresses aren't mapped any more.
+    Unmapped(Span),
+}
+
+/// How far a request got, and why it got no further.
+#[derive(Debug)]
+pub struct Stopped {
+    /// How many bytes have been filled, from the start on.
+    pub done: u64,
+    /// The cause.
+    pub cause: rustix::io::Errno,
+}
+
+impl AsFd for Uffd {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl Uffd {
+    /// Takes over a descriptor that was made by [`NEW`], and asks for all messages. Reading from the descriptor must not
+    /// block.
+    pub fn begin(fd: OwnedFd) -> io::Result<Self> {
+        let uffd = Self(fd);
+        uffd.request(HANDSHAKE, &mut [API, EVENTS, 0])?;
+        Ok(uffd)
+    }
+
+    /// Asks for the faults of missing pages in `span`.
+    pub fn register(&self, span: Span) -> io::Result<()> {
+        Ok(self.request(REGISTER, &mut [span.start, span.bytes(), MISSING, 0])?)
+    }
+
+    /// Fills missing pages from `address` on, and wakes the threads that wait for them.
+    pub fn copy(&self, address: u64, pages: &[u8]) -> Result<(), Stopped> {
+        let source = pages.as_ptr().expose_provenance() as u64;
+        let mut argument = [address, source, pages.len() as u64, 0, 0];
+        let done = self.request(COPY, &mut argument);
+        done.map_err(|cause| Stopped { done: reached(argument[4]), cause })
+    }
+
+    /// Fills a missing page with zeros, and wakes the threads that wait for it.
+    pub fn zero(&self, address: u64) -> Result<(), Stopped> {
+        let mut argument = [address, PAGE_BYTES, 0, 0];
+        let done = self.request(ZERO, &mut argument);
+        done.map_err(|cause| Stopped { done: reached(argument[3]), cause })
+    }
+
+    /// Wakes the threads that wait for a page of `span`, so that they look again.
+    pub fn wake(&self, span: Span) -> io::Result<()> {
+        Ok(self.request(WAKE, &mut [span.start, span.bytes()])?)
+    }
+
+    /// Whether no process has this memory any more. To find out, this asks the kernel to end a write protection that
+    /// doesn't exist. That changes nothing.
+    pub fn has_ended(&self) -> bool {
+        const ANYWHERE: u64 = 1 << 20;
+        self.request(WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
+    }
+
+    /// The messages that have arrived. If there is no descriptor for the memory of a new process, that is an error, and the
+    /// message can be read later.
+    pub fn read(&self) -> io::Result<Vec<Message>> {
+        let mut buffer = [0_u8; MESSAGES * MESSAGE_BYTES];
+        match rustix::io::read(&self.0, &mut buffer) {
+            Ok(length) => {
+                let (messages, _) = buffer[..length].as_chunks::<MESSAGE_BYTES>();
+                messages.iter().map(parse).collect()
+            }
+            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => Ok(Vec::new()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    fn request<const WORDS: usize>(
+        &self,
+        request: libc::c_ulong,
+        argument: &mut [u64; WORDS],
+    ) -> Result<(), rustix::io::Errno> {
+        // SAFETY: each request above takes a structure of as many 64-bit numbers as its callers pass, which outlives the
+        // call. COPY also reads pages of ours, which its caller has borrowed. What changes is the memory of another process.
+        let done = unsafe { libc::ioctl(self.0.as_raw_fd(), request, argument.as_mut_ptr()) };
+        if done == 0 { Ok(()) } else { Err(last_errno()) }
+    }
+}
+
+fn last_errno() -> rustix::io::Errno {
+    let code = io::Error::last_os_error().raw_os_error();
+    code.map_or(rustix::io::Errno::IO, rustix::io::Errno::from_raw_os_error)
+}
+
+/// The number of bytes in the kernel's answer. The answer may also be a negative error.
+fn reached(answer: u64) -> u64 {
+    u64::try_from(answer.cast_signed()).unwrap_or(0)
+}
+
+fn parse(message: &[u8; MESSAGE_BYTES]) -> io::Result<Message> {
+    let (words, _) = message.as_chunks::<8>();
+    let word = |at: usize| u64::from_ne_bytes(words[at]);
+    let span = Span { start: word(1), end: word(2) };
+    match message[0] {
+        0x12 => Ok(Message::Fault { address: word(2) / PAGE_BYTES * PAGE_BYTES }),
+        0x13 => {
+            let [a, b, c, d, ..] = words[1];
+            // SAFETY: the kernel has just installed this descriptor for the reader of the message, and nobody else has it.
+            Ok(Message::Forked(Uffd(unsafe { OwnedFd::from_raw_fd(i32::from_ne_bytes([a, b, c, d])) })))
+        }
+        0x14 => Ok(Message::Moved { from: word(1), to: word(2), bytes: word(3) }),
+        0x15 => Ok(Message::Removed(span)),
+        0x16 => Ok(Message::Unmapped(span)),
+        other => Err(io::Error::other(format!("message {other:#x} of a userfaultfd was not asked for"))),
+    }
+}

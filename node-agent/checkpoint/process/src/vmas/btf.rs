@@ -1,0 +1,163 @@
+//! Reads the kernel's description of its own types (Documentation/bpf/btf.rst): the offsets of structure members, and the
+//! ids of functions.
+
+/// The file in which the kernel describes its own types.
+pub const FILE: &str = "/sys/kernel/btf/vmlinux";
+
+/// The kinds of types that are used here.
+mod kind {
+    pub(super) const STRUCT: u32 = 4;
+    pub(super) const UNION: u32 = 5;
+    pub(super) const FUNCTION: u32 = 12;
+}
+
+/// The size in bytes of a type without what follows it, and of a member.
+const TYPE_BYTES: usize = 12;
+const MEMBER_BYTES: usize = 12;
+
+/// All types of the kernel.
+pub struct Types<'a> {
+    types: &'a [u8],
+    strings: &'a [u8],
+    /// The offset of each type, by its id.
+    at: Vec<usize>,
+}
+
+impl<'a> Types<'a> {
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
+        // The header has magic, version, flags and its own length. Then come offset and length of the types and of the
+        // strings.
+        let header = word(bytes, 4)?;
+        let section = |at: usize| {
+            let start = header.checked_add(word(bytes, at)?)?;
+            bytes.get(start..start.checked_add(word(bytes, at + 4)?)?)
+        };
+        let (types, strings) = (section(8)?, section(16)?);
+        // Id 0 stands for `void`, and has no entry.
+        let mut at = vec![usize::MAX];
+        let mut next = 0;
+        while next < types.len() {
+            at.push(next);
+            next += TYPE_BYTES + following_bytes(word(types, next + 4)?)?;
+        }
+        Some(Self { types, strings, at })
+    }
+
+    /// The id of a function.
+    pub fn function(&self, name: &str) -> Option<u32> {
+        u32::try_from(self.find(name, kind::FUNCTION)?).ok()
+    }
+
+    /// The offset of a structure's member in bytes, as an instruction needs it.
+    pub fn offset(&self, structure: &str, member: &str) -> Option<i16> {
+        let bits = self.member(self.find(structure, kind::STRUCT)?, member)?;
+        i16::try_from(bits / 8).ok()
+    }
+
+    fn find(&self, name: &str, wanted: u32) -> Option<usize> {
+        (1..self.at.len()).find(|number| {
+            let at = self.at[*number];
+            self.kind(at) == Some(wanted)
+                && word(self.types, at).is_some_and(|text| self.is_named(text, name))
+        })
+    }
+
+    /// The offset in bits. Members of nameless structures and unions inside are found, too.
+    fn member(&self, structure: usize, name: &str) -> Option<usize> {
+        let at = *self.at.get(structure)?;
+        if !matches!(self.kind(at)?, kind::STRUCT | kind::UNION) {
+            return None;
+        }
+        let members = word(self.types, at + 4)? & 0xffff;
+        (0..members).map(|member| at + TYPE_BYTES + member * MEMBER_BYTES).find_map(|member| {
+            let (text, of) = (word(self.types, member)?, word(self.types, member + 4)?);
+            // If the structure has bit fields, the upper byte is the width of one.
+            let begins = word(self.types, member + 8)? & 0x00ff_ffff;
+            let within = if self.is_named(text, name) {
+                Some(0)
+            } else if self.is_named(text, "") {
+                self.member(of, name)
+            } else {
+                None
+            };
+            within.map(|within| begins + within)
+        })
+    }
+
+    fn kind(&self, at: usize) -> Option<u32> {
+        word(self.types, at + 4).map(kind_of)
+    }
+
+    fn is_named(&self, text: usize, name: &str) -> bool {
+        let rest = self.strings.get(text..).unwrap_or_default();
+        rest.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.first() == Some(&0))
+    }
+}
+
+/// The kind of a type, from its second word.
+fn kind_of(info: usize) -> u32 {
+    u32::try_from(info >> 24 & 0x1f).unwrap_or_default()
+}
+
+/// How many bytes follow a type, from its second word.
+fn following_bytes(info: usize) -> Option<usize> {
+    let count = info & 0xffff;
+    match kind_of(info) {
+        // Nothing follows pointers, forward declarations, typedefs, qualifiers, functions, floats and type tags.
+        2 | 7..=12 | 16 | 18 => Some(0),
+        // One word follows integers, variables and declaration tags.
+        1 | 14 | 17 => Some(4),
+        // Three words follow arrays.
+        3 => Some(12),
+        // Two words follow for each value of an enumeration and for each parameter of a function.
+        6 | 13 => Some(count * 8),
+        // Three words follow for each member of a structure or union, variable of a section, and value of a wide
+        // enumeration.
+        4 | 5 | 15 | 19 => Some(count * 12),
+        _ => None,
+    }
+}
+
+fn word(bytes: &[u8], at: usize) -> Option<usize> {
+    let bytes = bytes.get(at..at.checked_add(4)?)?.try_into().ok()?;
+    usize::try_from(u32::from_le_bytes(bytes)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `struct a { int; union { x; struct { y; z; }; }; }` and a function `f`.
+    fn sample() -> Vec<u8> {
+        let strings = b"\0a\0x\0y\0z\0f\0";
+        let [a, x, y, z, f] = [1, 3, 5, 7, 9];
+        let mut types: Vec<u32> = vec![0, 1 << 24, 4, 32];
+        types.extend([0, 4 << 24 | 2, 16, y, 1, 0, z, 1, 64]);
+        types.extend([0, 5 << 24 | 2, 16, x, 1, 0, 0, 2, 0]);
+        types.extend([a, 4 << 24 | 1, 24, 0, 3, 64]);
+        types.extend([f, 12 << 24, 1]);
+        let types: Vec<u8> = types.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let [types_bytes, strings_bytes] =
+            [types.len(), strings.len()].map(|bytes| u32::try_from(bytes).unwrap());
+        let lengths = [24, 0, types_bytes, types_bytes, strings_bytes];
+        let header = lengths.iter().flat_map(|word| word.to_le_bytes());
+        [0x9f, 0xeb, 1, 0].into_iter().chain(header).chain(types.clone()).chain(*strings).collect()
+    }
+
+    #[test]
+    fn finds_members_at_any_depth_and_functions() {
+        let bytes = sample();
+        let types = Types::parse(&bytes).unwrap();
+        assert_eq!(
+            ["x", "y", "z", "q"].map(|name| types.offset("a", name)),
+            [Some(8), Some(8), Some(16), None]
+        );
+        assert_eq!((types.function("f"), types.function("a")), (Some(5), None));
+    }
+
+    #[test]
+    fn refuses_what_is_cut_off() {
+        let bytes = sample();
+        assert!((0..bytes.len()).all(|length| Types::parse(&bytes[..length]).is_none()));
+    }
+}

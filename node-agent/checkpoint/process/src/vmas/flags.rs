@@ -1,0 +1,28 @@
+//! The names that `/proc/PID/smaps` has for the flags of a mapping (proc_pid_smaps(5)).
+
+/// The names by bit. Bits without a name here, and all higher ones, have changed their meaning between kernels.
+pub const NAMES: [&str; 32] = [
+    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "gd", "um", "pf", "", "uw", "lo", "io", "sr", "rr", "dc",
+    "de", "lf", "ac", "nr", "ht", "sf", "ar", "wf", "dd", "sd", "mm", "hg", "nh", "mg",
+];
+
+/// The content of the line `VmFlags`. Nothing if a flag is set whose name isn't known.
+pub(super) fn names(flags: u64) -> Option<String> {
+    let mut names = String::with_capacity(3 * flags.count_ones() as usize);
+    for bit in (0..64_usize).filter(|bit| flags >> bit & 1 == 1) {
+        names.extend([NAMES.get(bit).filter(|name| !name.is_empty())?, " "]);
+    }
+    Some(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_are_named_or_refused() {
+        assert_eq!(names(0b0111_0011).as_deref(), Some("rd wr mr mw me "));
+        assert_eq!(names(1 << 17 | 1 << 25).as_deref(), Some("dc wf "));
+        assert_eq!((names(1 << 11), names(1 << 40)), (None, None));
+    }
+}

@@ -1,0 +1,111 @@
+//! The BPF program that walks a process's mappings.
+
+use std::fs;
+use std::io::{self, BufRead, Read};
+use std::os::fd::{AsFd, OwnedFd};
+
+use super::btf::{self, Types};
+use dray_linux::bpf::{self, SEQ_WRITE, Threads, step};
+
+/// The name of the iterator, and of the structure that it walks.
+const ITERATOR: &str = "bpf_iter_task_vma";
+const MAPPING: &str = "vm_area_struct";
+
+/// The size of what the program writes for each mapping: five numbers.
+const RECORD: usize = 40;
+
+/// How many bytes are read at a time. The kernel fills the last read with repetitions, which takes time.
+const READ: usize = 100 * RECORD;
+
+/// A loaded program.
+#[derive(Debug)]
+pub(super) struct Walker(OwnedFd);
+
+/// One mapping.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mapping {
+    pub start: u64,
+    pub end: u64,
+    pub flags: u64,
+    pub offset_pages: u64,
+    /// The address of the mapped file's `dentry`, which all mappings of one path share. Zero for anonymous memory.
+    pub path: u64,
+}
+
+impl Mapping {
+    /// The addresses, as a line of `maps` begins with them.
+    pub(super) fn addresses(&self) -> String {
+        format!("{:08x}-{:08x} ", self.start, self.end)
+    }
+}
+
+impl Walker {
+    pub(super) fn load() -> io::Result<Self> {
+        let bytes = fs::read(btf::FILE)?;
+        let unknown = || io::Error::other("the kernel's types are not as expected");
+        let types = Types::parse(&bytes).ok_or_else(unknown)?;
+        let offset = |member: &str| types.offset(MAPPING, member).ok_or_else(unknown);
+        let members = [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
+        let (path, dentry) =
+            types.offset("file", "f_path").zip(types.offset("path", "dentry")).ok_or_else(unknown)?;
+        let program = program(members, offset("vm_file")?, path + dentry);
+        Ok(Self(bpf::load(&program, types.function(ITERATOR).ok_or_else(unknown)?)?))
+    }
+
+    /// The mappings of process `pid`, in ascending order.
+    pub(super) fn walk(&self, pid: i32) -> io::Result<Vec<Mapping>> {
+        let mut iterator = bpf::iterate(self.0.as_fd(), Threads::One(pid))?;
+        let mut mappings: Vec<Mapping> = Vec::new();
+        let mut record = [0; RECORD];
+        let mut buffered = io::BufReader::with_capacity(READ, &mut iterator);
+        while !buffered.fill_buf()?.is_empty() {
+            buffered.read_exact(&mut record)?;
+            let found = mapping(&record);
+            // When the iterator has reached the end, it repeats the last mapping without an end.
+            if mappings.last().is_some_and(|last| found.start <= last.start) {
+                break;
+            }
+            mappings.push(found);
+        }
+        Ok(mappings)
+    }
+}
+
+fn mapping(record: &[u8; RECORD]) -> Mapping {
+    let (words, _) = record.as_chunks::<8>();
+    let [start, end, flags, offset_pages, path] =
+        [0, 1, 2, 3, 4].map(|at: usize| u64::from_ne_bytes(words[at]));
+    Mapping { start, end, flags, offset_pages, path }
+}
+
+/// `if (vma) seq_write(meta->seq, {four members of vma, vma->vm_file ? its dentry : 0})`: the context has three pointers, to
+/// `meta`, the task and the mapping; `seq` is the first of `meta`.
+fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u64; 23] {
+    use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MOVE, SET, STORE};
+    const STACK: u8 = 10;
+    [
+        step(MOVE, 6, 1, 0, 0),
+        step(LOAD, 7, 6, 16, 0),
+        step(IF_EQUAL, 7, 0, 18, 0),
+        step(LOAD, 1, 7, start, 0),
+        step(STORE, STACK, 1, -40, 0),
+        step(LOAD, 1, 7, end, 0),
+        step(STORE, STACK, 1, -32, 0),
+        step(LOAD, 1, 7, flags, 0),
+        step(STORE, STACK, 1, -24, 0),
+        step(LOAD, 1, 7, offset, 0),
+        step(STORE, STACK, 1, -16, 0),
+        step(LOAD, 1, 7, file, 0),
+        step(IF_EQUAL, 1, 0, 1, 0),
+        step(LOAD, 1, 1, dentry, 0),
+        step(STORE, STACK, 1, -8, 0),
+        step(LOAD, 1, 6, 0, 0),
+        step(LOAD, 1, 1, 0, 0),
+        step(MOVE, 2, STACK, 0, 0),
+        step(ADD, 2, 0, 0, -40),
+        step(SET, 3, 0, 0, 40),
+        step(CALL, 0, 0, 0, SEQ_WRITE),
+        step(SET, 0, 0, 0, 0),
+        step(EXIT, 0, 0, 0, 0),
+    ]
+}

@@ -1,0 +1,211 @@
+//! BPF programs and maps (bpf(2)): iterators over kernel objects, and programs attached to cgroups.
+#![expect(unsafe_code, reason = "bpf(2) has no safe wrapper")]
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+
+const MAP_CREATE: libc::c_int = 0;
+const MAP_UPDATE: libc::c_int = 2;
+const MAP_DELETE: libc::c_int = 3;
+const PROGRAM_LOAD: libc::c_int = 5;
+const PROGRAM_ATTACH: libc::c_int = 8;
+const TYPES_LOAD: libc::c_int = 18;
+const LINK_CREATE: libc::c_int = 28;
+const ITERATOR_CREATE: libc::c_int = 33;
+
+const TYPE_DEVICE: u64 = 15;
+const TYPE_SOCKET_ADDRESS: u64 = 18;
+const TYPE_SOCKET_OPTIONS: u64 = 25;
+const TYPE_TRACING: u64 = 26;
+const ATTACH_DEVICE: u64 = 6;
+const ATTACH_GETSOCKOPT: u64 = 21;
+const ATTACH_ITERATOR: u64 = 28;
+
+/// The licence of the program. Some helper functions are only for programs with such a licence.
+const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
+
+/// The id of the helper function that writes to the iterator's reader.
+pub const SEQ_WRITE: i32 = 127;
+
+/// What an iterator walks: a thread, or all threads of a process.
+#[derive(Clone, Copy)]
+pub enum Threads {
+    One(i32),
+    AllOf(i32),
+}
+
+/// How a map finds a key.
+#[derive(Clone, Copy, Debug)]
+pub enum Kind {
+    /// By its hash. It takes only as much memory as it has entries.
+    Hash,
+    /// By its hash. When it is full, it forgets what was used the longest time ago.
+    Recent,
+}
+
+/// A map that programs and we share. Keys and values are arrays of numbers.
+#[derive(Debug)]
+pub struct Map {
+    fd: OwnedFd,
+    key_bytes: usize,
+    value_bytes: usize,
+}
+
+impl Map {
+    pub fn new(kind: Kind, key_bytes: usize, value_bytes: usize, most: u32) -> io::Result<Map> {
+        // BPF_MAP_TYPE_HASH with BPF_F_NO_PREALLOC, BPF_MAP_TYPE_LRU_HASH.
+        let (kind, flags) = match kind {
+            Kind::Hash => (1, 1),
+            Kind::Recent => (9, 0),
+        };
+        let attributes = [kind | (key_bytes as u64) << 32, value_bytes as u64 | u64::from(most) << 32, flags];
+        let fd = call(MAP_CREATE, &attributes)?;
+        Ok(Map { fd, key_bytes, value_bytes })
+    }
+
+    pub fn set(&self, key: &[u32], value: &[u32]) -> io::Result<()> {
+        assert!(size_of_val(key) == self.key_bytes && size_of_val(value) == self.value_bytes);
+        ask(MAP_UPDATE, &[self.number(), pointer(key), pointer(value), 0]).map(drop)
+    }
+
+    /// Removes a key. Not having it is success.
+    pub fn remove(&self, key: &[u32]) -> io::Result<()> {
+        assert!(size_of_val(key) == self.key_bytes);
+        match ask(MAP_DELETE, &[self.number(), pointer(key)]) {
+            Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// What stands for this map in a program.
+    pub fn number(&self) -> u64 {
+        u64::from(self.fd.as_raw_fd().cast_unsigned())
+    }
+}
+
+/// The codes of instructions (Documentation/bpf/standardization/instruction-set.rst). Loads and stores are of eight bytes.
+pub mod code {
+    pub const MOVE: u8 = 0xbf;
+    pub const SET: u8 = 0xb7;
+    /// Sets a register to a map. A word of zeros must follow.
+    pub const MAP: u8 = 0x18;
+    pub const ADD: u8 = 0x07;
+    pub const LOAD: u8 = 0x79;
+    pub const LOAD_INT: u8 = 0x61;
+    pub const LOAD_SHORT: u8 = 0x69;
+    pub const STORE: u8 = 0x7b;
+    pub const STORE_INT: u8 = 0x63;
+    pub const IF_EQUAL: u8 = 0x15;
+    pub const IF_UNEQUAL: u8 = 0x55;
+    /// Compares two registers. The other conditions compare a register with a number.
+    pub const IF_ABOVE: u8 = 0x2d;
+    pub const CALL: u8 = 0x85;
+    pub const EXIT: u8 = 0x95;
+}
+
+/// `struct bpf_insn` on a little-endian machine.
+pub fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
+    let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
+    u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
+}
+
+/// Loads a program for the iterator whose type has this id. Each word is an instruction.
+pub fn load(instructions: &[u64], iterator: u32) -> io::Result<OwnedFd> {
+    load_for(instructions, (TYPE_TRACING, ATTACH_ITERATOR), iterator)
+}
+
+/// Has a program look at each getsockopt(2) of the sockets of a cgroup, for as long as the cgroup exists.
+pub fn answer_getsockopt(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
+    const BESIDE_OTHERS: u64 = 2;
+    attach(cgroup, instructions, (TYPE_SOCKET_OPTIONS, ATTACH_GETSOCKOPT), BESIDE_OTHERS)
+}
+
+/// Attaches a program that may rewrite the address of one kind of socket call. It replaces an earlier program.
+pub fn attach_socket_address_program(
+    cgroup: BorrowedFd<'_>,
+    instructions: &[u64],
+    hook: u32,
+) -> io::Result<()> {
+    attach(cgroup, instructions, (TYPE_SOCKET_ADDRESS, hook.into()), 0)
+}
+
+/// Attaches a program that decides which devices a cgroup may access. It replaces an earlier program.
+pub fn attach_device_program(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
+    attach(cgroup, instructions, (TYPE_DEVICE, ATTACH_DEVICE), 0)
+}
+
+fn attach(
+    cgroup: BorrowedFd<'_>,
+    instructions: &[u64],
+    (kind, hook): (u64, u64),
+    flags: u64,
+) -> io::Result<()> {
+    let program = load_for(instructions, (kind, hook), 0)?;
+    ask(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, hook | flags << 32]).map(drop)
+}
+
+/// Makes a map that keeps three numbers with a socket, for as long as the socket exists.
+pub fn socket_storage() -> io::Result<OwnedFd> {
+    const SOCKET_STORAGE: u64 = 24;
+    const NO_PREALLOCATION: u64 = 1;
+    // Such a map needs its types (Documentation/bpf/btf.rst): a header, type 1 `int`, type 2 `int[3]`, and the names.
+    let words =
+        [&[0x1_eb9f_u32, 24, 0, 40, 40, 5][..], &[1, 1 << 24, 4, 32], &[0, 3 << 24, 0, 1, 1, 3]].concat();
+    let described: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).chain(*b"\0int\0").collect();
+    let types = call(TYPES_LOAD, &[pointer(&described), 0, described.len() as u64])?;
+    // union bpf_attr: kind and size of a key, size of a value, flags, ..., the types and that of a key, that of a value.
+    call(MAP_CREATE, &[SOCKET_STORAGE | 4 << 32, 12, NO_PREALLOCATION, 0, 0, 0, number(&types) | 1 << 32, 2])
+}
+
+/// Stores a socket's numbers in a map of [`socket_storage`].
+pub fn store(map: BorrowedFd<'_>, socket: BorrowedFd<'_>, value: &[u32; 3]) -> io::Result<()> {
+    let key = [socket.as_raw_fd()];
+    ask(MAP_UPDATE, &[number(&map), pointer(&key), pointer(value), 0]).map(drop)
+}
+
+fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io::Result<OwnedFd> {
+    // union bpf_attr, by words of eight bytes: type and count, instructions, licence, ..., expected attachment (upper
+    // half), ..., id (upper half).
+    let mut attributes = [0_u64; 16];
+    attributes[0] = kind | (instructions.len() as u64) << 32;
+    attributes[1] = pointer(instructions);
+    attributes[2] = pointer(LICENSE.to_bytes_with_nul());
+    attributes[8] = attachment << 32;
+    attributes[13] = u64::from(id) << 32;
+    call(PROGRAM_LOAD, &attributes)
+}
+
+/// A file with what the program writes about these threads.
+pub fn iterate(program: BorrowedFd<'_>, threads: Threads) -> io::Result<File> {
+    // union bpf_iter_link_info: the thread, the process.
+    let info = match threads {
+        Threads::One(tid) => [tid, 0, 0, 0],
+        Threads::AllOf(pid) => [0, pid, 0, 0],
+    };
+    let link =
+        call(LINK_CREATE, &[number(&program), ATTACH_ITERATOR, pointer(&info), size_of_val(&info) as u64])?;
+    call(ITERATOR_CREATE, &[number(&link)]).map(File::from)
+}
+
+fn number(fd: &impl AsRawFd) -> u64 {
+    fd.as_raw_fd().cast_unsigned().into()
+}
+
+fn pointer<T>(to: &[T]) -> u64 {
+    to.as_ptr().expose_provenance() as u64
+}
+
+/// Gives a command that makes a descriptor.
+fn call(command: libc::c_int, attributes: &[u64]) -> io::Result<OwnedFd> {
+    let fd = ask(command, attributes)?;
+    // SAFETY: just made, and nobody else's.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+fn ask(command: libc::c_int, attributes: &[u64]) -> io::Result<i32> {
+    // SAFETY: `attributes` is as long as stated; what it points to is read by the call only, and outlives it.
+    let answer =
+        unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
+    i32::try_from(nix::errno::Errno::result(answer)?).map_err(io::Error::other)
+}

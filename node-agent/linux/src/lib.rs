@@ -1,0 +1,6 @@
+//! Linux facilities that several crates share. Each has exactly one wrapper, here.
+
+pub mod bpf;
+pub mod clock;
+pub mod file;
+pub mod perf;

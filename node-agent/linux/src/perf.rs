@@ -1,0 +1,66 @@
+//! Makes performance events (perf_event_open(2)).
+#![expect(unsafe_code, reason = "perf_event_open(2) has no safe wrapper")]
+
+use std::io;
+use std::os::fd::{FromRawFd, OwnedFd};
+
+const TYPE_SOFTWARE: u32 = 1;
+const COUNT_NOTHING: u64 = 9;
+const DISABLED: u64 = 1;
+const FIRST_VERSION_BYTES: u32 = 64;
+const CLOSE_ON_EXEC: libc::c_ulong = 8;
+
+/// The first version of `struct perf_event_attr`.
+#[repr(C)]
+#[derive(Debug, Default)]
+struct Attributes {
+    kind: u32,
+    size: u32,
+    config: u64,
+    period: u64,
+    sampled: u64,
+    read: u64,
+    flags: u64,
+    wakeup: u32,
+    breakpoint: u32,
+    address: u64,
+}
+
+const _: () = assert!(size_of::<Attributes>() == FIRST_VERSION_BYTES as usize);
+
+/// Makes an event of the calling thread that counts nothing.
+pub fn open_nothing() -> io::Result<OwnedFd> {
+    let attributes = Attributes {
+        kind: TYPE_SOFTWARE,
+        size: FIRST_VERSION_BYTES,
+        config: COUNT_NOTHING,
+        flags: DISABLED,
+        ..Attributes::default()
+    };
+    let (this_thread, any_cpu, no_group) = (0, -1, -1);
+    // SAFETY: `attributes` is as long as it says, and is only read.
+    let fd = unsafe {
+        libc::syscall(
+            libc::SYS_perf_event_open,
+            &raw const attributes,
+            this_thread,
+            any_cpu,
+            no_group,
+            CLOSE_ON_EXEC,
+        )
+    };
+    let fd = i32::try_from(fd).map_err(io::Error::other)?;
+    if fd < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: just made, and nobody else's.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_kernel_takes_the_event() {
+        super::open_nothing().unwrap();
+    }
+}
