@@ -2,7 +2,7 @@
 
 use dray_linux::clock::unix_us;
 use dray_model::migration::{Side, Step};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// A stopwatch for steps that one side of a migration takes one after the other.
 #[derive(Debug)]

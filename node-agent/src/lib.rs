@@ -9,7 +9,7 @@
 //!           <---reports----        <--         <-events--                     <--
 //! ```
 //!
-//! # Rooms
+//! # Modules
 //!
 //! Each file and folder in `src` is a room. A room uses only those below it in this list; `tests/rooms` checks that.
 //!

@@ -15,7 +15,7 @@ use crate::handle::{Incoming, Message, NodeEnds, publish};
 use crate::instance::thaw_all;
 use crate::life;
 use crate::machine::Machine;
-use agent_core::health::{Run, examined};
+use agent_core::observed::{Run, examined};
 use agent_core::reconcile::{awaited, begin};
 use agent_core::{Action, Event, Observed, Reports, Stage, adjusted, reconcile};
 use anyhow::Result;

@@ -6,7 +6,7 @@
 //!                                             leader  ->
 //! ```
 //!
-//! # Rooms
+//! # Modules
 //!
 //! Each file and folder in `src` is a room. A room uses only those below it in this list; `tests/rooms` checks that.
 //!

@@ -14,9 +14,9 @@ mod ports;
 mod services;
 mod units;
 
-use crate::node::Node;
+use crate::node::{Node, Result, meant};
 use crate::read::{Merged, merge};
-use crate::report::{Report, Result, meant};
+use crate::report::Report;
 use crate::{Build, Condition, Manifest, PROJECT_LABEL, Project, Workload};
 use groups::Group;
 use objects::Kind;

@@ -15,9 +15,9 @@ mod node;
 mod read;
 mod report;
 
+pub use node::Remark;
 pub use node::{File, Place};
 pub use read::{files_in, is_compose};
-pub use report::Remark;
 
 use node::Node;
 use report::Report;

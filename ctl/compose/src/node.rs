@@ -1,6 +1,5 @@
 //! A tree of values that remember where they were written. Both Compose files and the manifests are such trees.
 
-use crate::report::{Remark, Result, meant};
 use serde::{Serialize, Serializer};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -298,4 +297,33 @@ pub(crate) fn cleaned(path: &Path) -> PathBuf {
 pub(crate) fn shown(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(here).unwrap_or(path).display().to_string()
+}
+
+/// The result of a step that stops at its first problem.
+pub(crate) type Result<T = ()> = std::result::Result<T, Remark>;
+
+/// A problem or a note.
+#[derive(Debug, Clone)]
+pub struct Remark {
+    /// What it is about.
+    pub place: Place,
+    /// What is the matter, and what to do.
+    pub text: String,
+}
+
+impl fmt::Display for Remark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.place, self.text)
+    }
+}
+
+/// Suggests the name that was probably meant, or lists the known names if they are few.
+pub(crate) fn meant<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
+    let known: Vec<&str> = known.into_iter().collect();
+    let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();
+    match nearest {
+        Some((distance, name)) if distance <= 1 + written.len() / 4 => format!("; did you mean {name:?}?"),
+        Some(_) if known.len() <= 12 => format!("; known here: {}", known.join(", ")),
+        Some(_) | None => String::new(),
+    }
 }

@@ -8,8 +8,8 @@ mod yaml;
 
 pub(crate) use merge::merge;
 
-use crate::node::{File, Node, Place, Value, cleaned, shown};
-use crate::report::{Report, Result, meant};
+use crate::node::{File, Node, Place, Result, Value, cleaned, meant, shown};
+use crate::report::Report;
 use crate::{Options, Variables};
 use std::io::Read;
 use std::path::{Path, PathBuf};

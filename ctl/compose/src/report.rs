@@ -1,25 +1,6 @@
 //! Collects problems and notes, so that a user hears of all of them at once.
 
-use crate::node::{Node, Place};
-use std::fmt;
-
-/// The result of a step that stops at its first problem.
-pub(crate) type Result<T = ()> = std::result::Result<T, Remark>;
-
-/// A problem or a note.
-#[derive(Debug, Clone)]
-pub struct Remark {
-    /// What it is about.
-    pub place: Place,
-    /// What is the matter, and what to do.
-    pub text: String,
-}
-
-impl fmt::Display for Remark {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.text)
-    }
-}
+use crate::node::{Node, Remark, Result};
 
 /// All remarks so far.
 #[derive(Default)]
@@ -56,16 +37,5 @@ impl Report {
             remarks.dedup_by_key(|remark| key(remark));
         }
         (self.problems, self.notes)
-    }
-}
-
-/// Suggests the name that was probably meant, or lists the known names if they are few.
-pub(crate) fn meant<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
-    let known: Vec<&str> = known.into_iter().collect();
-    let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();
-    match nearest {
-        Some((distance, name)) if distance <= 1 + written.len() / 4 => format!("; did you mean {name:?}?"),
-        Some(_) if known.len() <= 12 => format!("; known here: {}", known.join(", ")),
-        Some(_) | None => String::new(),
     }
 }

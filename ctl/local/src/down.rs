@@ -13,8 +13,9 @@ use super::files::{entries, remove};
 use super::layout::{SOCKET, member_dirs, pins_dir};
 use super::outside::OUTSIDE_DIRS;
 use super::process::{self, Process};
-use super::state::{Record, lock, lock_file, record_file};
+use super::state::{Record, lock, lock_file};
 use super::{cgroup, namespaces, owner};
+use crate::layout::record_file;
 
 /// How long a daemon may take to end by itself, if its data is kept.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,11 +2,9 @@
 //! numbers of its schedulers and nodes, so `down` finds what a crashed `up` has left.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
-use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use anyhow::{Context, Result};
 use ring::digest::{SHA256, digest};
@@ -257,6 +255,11 @@ pub fn sockets(dir: &Path) -> Vec<PathBuf> {
 /// The directory with the pins of mount namespaces in a cluster's directory.
 pub(crate) fn pins_dir(dir: &Path) -> PathBuf {
     dir.join("ns")
+}
+
+/// The file with the record of a cluster.
+pub(crate) fn record_file(dir: &Path) -> PathBuf {
+    dir.join("cluster.json")
 }
 
 #[cfg(test)]

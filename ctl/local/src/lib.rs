@@ -14,6 +14,7 @@
 //!
 //! Errors are texts for people. Callers print them, and decide nothing by them.
 
+mod binaries;
 mod cgroup;
 mod config;
 mod down;
@@ -30,10 +31,11 @@ mod tests;
 mod tls;
 mod up;
 
+pub use self::binaries::Programs;
 pub use self::down::{Leave, take_down};
 pub use self::health::Health;
 pub use self::layout::{DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Role, sockets};
-pub use self::up::{Programs, Wish};
+pub use self::up::Wish;
 
 use std::collections::BTreeMap;
 use std::path::Path;

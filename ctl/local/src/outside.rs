@@ -25,7 +25,7 @@ use nix::mount::{MsFlags, mount};
 use super::layout::{Layout, Role, UNDERLAY_PREFIX};
 use super::namespaces;
 use super::process::{self, Daemon, Process};
-use super::up::Programs;
+use crate::binaries::Programs;
 
 /// The directories with the records of both processes.
 pub(crate) const OUTSIDE_DIRS: [&str; 2] = ["outside", "ports"];

@@ -7,15 +7,14 @@
 //!
 //! `ls -l /run/dray-local` lists the local clusters of a machine.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 
 use super::layout::Layout;
-use super::state::record_file;
+use crate::layout::record_file;
 
 /// Marks the name of a cluster as its own. Fails if the name belongs to a cluster in another directory.
 pub(crate) fn claim(layout: &Layout) -> Result<()> {

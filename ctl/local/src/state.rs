@@ -1,5 +1,6 @@
 //! The record of a local cluster, and the lock that lets only one command change the cluster at a time.
 
+use crate::layout::record_file;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -84,11 +85,6 @@ impl Record {
     pub(crate) fn store(&self) -> Result<()> {
         replace(&record_file(&self.layout.dir), &serde_json::to_vec_pretty(self)?)
     }
-}
-
-/// The file with the record of a cluster.
-pub(crate) fn record_file(dir: &Path) -> PathBuf {
-    dir.join("cluster.json")
 }
 
 /// The file that [`lock`] locks.

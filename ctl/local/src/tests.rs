@@ -11,7 +11,8 @@ use super::layout::{Layout, Member};
 use super::namespaces;
 use super::process::{self, Process};
 use super::state::Record;
-use super::up::{Programs, Wish, bring_up, open_dir, plan_cluster, start_member};
+use super::up::{Wish, bring_up, open_dir, plan_cluster, start_member};
+use crate::binaries::Programs;
 
 /// A cluster in a directory of its own, which is taken down whatever happens.
 struct Cluster {

@@ -3,10 +3,11 @@
 //! Each step makes only what is missing. So the same command starts a new cluster, starts a stopped one with its data,
 //! adds nodes, and finishes what an interrupted command has begun.
 
+use crate::binaries::Programs;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use container_network::Wire;
@@ -14,10 +15,9 @@ use ipnet::Ipv4Net;
 
 use super::config::{self, Choices};
 use super::layout::{Layout, Member, Role, UNDERLAY_PREFIX};
-use super::namespaces;
 use super::process::{self, Daemon, Process};
 use super::state::{self, Record};
-use super::{cgroup, outside, owner, tls};
+use super::{cgroup, namespaces, outside, owner, tls};
 
 /// The size of a new cluster, and what each of its nodes offers, if the user chooses nothing else.
 const SCHEDULERS: u8 = 3;
@@ -45,46 +45,6 @@ pub struct Wish {
     pub memory: Option<String>,
     /// Whether the cluster is isolated from the machine's own network.
     pub isolated: Option<bool>,
-}
-
-/// The programs of schedulers and agents.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Programs {
-    /// The path of `dray-scheduler`.
-    pub scheduler: PathBuf,
-    /// The path of `dray-node-agent`.
-    pub agent: PathBuf,
-    /// The path of `clusterctl`.
-    pub clusterctl: PathBuf,
-    /// The path of `dray-hollow`. The file may be missing; only hollow nodes need it.
-    pub hollow: PathBuf,
-}
-
-impl Programs {
-    /// The programs in the same directory as the running one.
-    pub fn beside_this_one() -> Result<Self> {
-        let this = std::env::current_exe().context("find the running program")?;
-        let dir = this.parent().context("the running program is in no directory")?;
-        let find = |name: &str| {
-            let program = dir.join(name);
-            ensure!(
-                program.exists(),
-                "{} is missing: build it, or install it beside clusterctl",
-                program.display()
-            );
-            Ok(program)
-        };
-        let (scheduler, agent) = (find("dray-scheduler")?, find("dray-node-agent")?);
-        Ok(Self { scheduler, agent, hollow: dir.join("dray-hollow"), clusterctl: this.clone() })
-    }
-
-    fn of(&self, role: Role) -> Option<&Path> {
-        match role {
-            Role::Scheduler => Some(&self.scheduler),
-            Role::Node => Some(&self.agent),
-            Role::Client => Some(&self.hollow),
-        }
-    }
 }
 
 /// Decides how the cluster in a directory shall be: from its record, if there is one, and the user's wishes.

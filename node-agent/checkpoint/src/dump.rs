@@ -30,7 +30,6 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use nix::fcntl::Flock;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use checkpoint_criu::image::give_own_network;
@@ -38,9 +37,8 @@ use checkpoint_criu::rpc::{CgroupMode, Kind, NetworkLock, Options, Request};
 use checkpoint_criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
 use checkpoint_fixups::locks::Looking;
 use checkpoint_fixups::loopback::Closed;
-use checkpoint_inspect::manifest::{Manifest, SHARED_PIDS_KEY, StdioPipes, mount_key};
+use checkpoint_inspect::manifest::{Manifest, SHARED_PIDS_KEY, mount_key};
 use checkpoint_inspect::verify::{Noting, Seizing};
-use checkpoint_process::error::chain;
 
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "dump.log";

@@ -23,8 +23,8 @@ pub use checkpoint_inspect::spec::{Connections, MountSource, RestoreSpec};
 use checkpoint_criu::jail::{self, open_alone};
 use checkpoint_criu::{Criu, QuickBreakpoints, Session, Shares};
 use checkpoint_fixups::terminals;
-use checkpoint_inspect::guard::{self, Grant, GuardError, Tightened};
-use checkpoint_inspect::verify::{self, Verify, VerifyError};
+use checkpoint_inspect::guard::{self, GuardError, Tightened};
+use checkpoint_inspect::verify::{self, VerifyError};
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -32,10 +32,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use nix::sys::prctl::set_child_subreaper;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::dump::LogLevel;
 use checkpoint_criu::cow::separate_offsets;
 use checkpoint_criu::image::{ImageError, forget_parent_death};
 use checkpoint_criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};

@@ -9,14 +9,9 @@
 //! One probe answers two questions: whether the container can serve, and whether it has to be started anew. A user who wants
 //! two answers gives it a second probe, `live`, which then decides about the second question alone.
 
-use crate::observed::{Instance, Observed, Pause, Stage};
-use dray_model::Desired;
-use dray_model::assignment::Assignment;
 use dray_model::health::{Health, Probe};
-use dray_model::ids::InstanceId;
 use dray_model::spec::Container;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How soon a container that has just begun is asked again, at first.
@@ -39,24 +34,6 @@ pub enum Standing {
         /// Why, for a person.
         why: String,
     },
-}
-
-/// One run of a container: an instance, and how often its container was started again before.
-pub type Run = (InstanceId, u32);
-
-/// The containers that are asked: those that this node owns and that run. While a container is copied for a move or a
-/// checkpoint, nobody asks it: it may be slowed down, and a command of a probe would be in the way. Neither is it asked while
-/// memory is still being filled in, while it is paused, or while one of its sidecars restarts.
-pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
-    let is_owned = |id: &InstanceId| {
-        let task = assignment.tasks.get(&id.task);
-        task.is_some_and(|task| task.epoch == id.epoch && task.desired == Desired::Run)
-    };
-    let runs = |have: &Instance| {
-        have.stage == Stage::Running && !have.filling && have.pause == Pause::Off && !have.sidecar_busy
-    };
-    let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
-    running.map(|(id, have)| (id.clone(), have.restarts)).collect()
 }
 
 /// The probes of a container, from its manifest or its image.

@@ -17,14 +17,14 @@
 
 use crate::backoff::{is_restarted, restart_at_ms};
 use crate::health::Standing;
-use crate::several::{Cause, SidecarNeed};
-use dray_model::assignment::{MigrationAssignment, TaskAssignment};
+use crate::several::{Cause, SidecarNeed, describe};
+use dray_model::Desired;
+use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
 use dray_model::migration::{Figures, Step};
-use dray_model::several::ContainerStatus;
-use dray_model::task::Exit;
-use std::collections::BTreeMap;
+use dray_model::task::{ContainerStatus, Exit};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// All instances of the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -541,13 +541,30 @@ fn init_failed(instance: &mut Instance, cause: &Cause, now_ms: u64) {
     exited(instance, (cause.exit, false), Some(cause.to_string()), now_ms);
 }
 
-pub(crate) fn describe(exit: &Exit) -> String {
-    match (exit.oom_killed, exit.signal) {
-        (true, _) if exit.node_oom => {
-            "killed by the kernel: its node ran out of memory; a memory request protects a task".into()
+/// One run of a container: an instance, and how often its container was started again before.
+pub type Run = (InstanceId, u32);
+
+/// The containers that are asked: those that this node owns and that run. While a container is copied for a move or a
+/// checkpoint, nobody asks it: it may be slowed down, and a command of a probe would be in the way. Neither is it asked while
+/// memory is still being filled in, while it is paused, or while one of its sidecars restarts.
+pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
+    let is_owned = |id: &InstanceId| {
+        let task = assignment.tasks.get(&id.task);
+        task.is_some_and(|task| task.epoch == id.epoch && task.desired == Desired::Run)
+    };
+    let runs = |have: &Instance| {
+        have.stage == Stage::Running && !have.filling && have.pause == Pause::Off && !have.sidecar_busy
+    };
+    let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
+    running.map(|(id, have)| (id.clone(), have.restarts)).collect()
+}
+
+impl Instance {
+    /// Takes in the present state of the containers. A container keeps its last exit when it is started again.
+    pub fn see_containers(&mut self, mut now: Vec<ContainerStatus>) {
+        for (now, before) in now.iter_mut().zip(&self.containers) {
+            now.last_exit = now.last_exit.or(before.last_exit);
         }
-        (true, _) => "killed by the kernel: it reached its memory limit".into(),
-        (false, 0) => format!("exited with code {}", exit.code),
-        (false, signal) => format!("ended by signal {signal}"),
+        self.containers = now;
     }
 }

@@ -2,8 +2,6 @@
 
 use crate::backoff::{is_restarted, is_stable, restart_at_ms};
 use crate::health::Standing;
-use crate::observed::{Instance, describe};
-use dray_model::several::ContainerStatus;
 use dray_model::spec::{RestartMode, RestartPolicy, Template};
 use dray_model::task::Exit;
 use serde::{Deserialize, Serialize};
@@ -118,13 +116,14 @@ pub fn worst(containers: impl IntoIterator<Item = (String, Standing)>) -> Standi
     containers.into_iter().filter_map(named).min_by_key(|standing| !standing.is_ill()).unwrap_or_default()
 }
 
-impl Instance {
-    /// Takes in the present state of the containers. A container keeps its last exit when it is started again.
-    pub fn see_containers(&mut self, mut now: Vec<ContainerStatus>) {
-        for (now, before) in now.iter_mut().zip(&self.containers) {
-            now.last_exit = now.last_exit.or(before.last_exit);
+pub(crate) fn describe(exit: &Exit) -> String {
+    match (exit.oom_killed, exit.signal) {
+        (true, _) if exit.node_oom => {
+            "killed by the kernel: its node ran out of memory; a memory request protects a task".into()
         }
-        self.containers = now;
+        (true, _) => "killed by the kernel: it reached its memory limit".into(),
+        (false, 0) => format!("exited with code {}", exit.code),
+        (false, signal) => format!("ended by signal {signal}"),
     }
 }
 

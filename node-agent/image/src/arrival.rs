@@ -13,9 +13,9 @@ use std::sync::mpsc;
 
 use tempfile::NamedTempFile;
 
-use crate::digest::{Digest, Hasher};
+use crate::digest::{Blob, Digest, Hasher};
 use crate::durable::{self, Lock, Sharing};
-use crate::image::{Blob, Image, ImageError, Layer};
+use crate::image::{Image, ImageError, Layer};
 use crate::reference::Reference;
 use crate::store::{ImageStore, StoreError, io_error};
 use crate::unpack::{LayerError, UnpackLimits};

@@ -125,6 +125,15 @@ impl Hasher {
     }
 }
 
+/// A blob some document refers to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Blob {
+    /// Digest of its bytes.
+    pub digest: Digest,
+    /// Their number.
+    pub size: u64,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

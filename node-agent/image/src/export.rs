@@ -5,8 +5,8 @@ use std::io::{self, Read, Write};
 
 use serde_json::json;
 
-use crate::digest::Digest;
-use crate::image::{Blob, Image};
+use crate::digest::{Blob, Digest};
+use crate::image::Image;
 use crate::import::REF_NAME;
 use crate::manifest::OCI_MANIFEST;
 use crate::reference::Reference;

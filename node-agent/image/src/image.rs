@@ -1,12 +1,11 @@
 //! An image in the store: its manifest and configuration, read and checked.
 
-use std::fs;
-use std::io;
+use crate::digest::{Blob, Digest, DigestError};
+use std::{fs, io};
 
 use oci_spec::image::{ImageConfiguration, ImageManifest};
 
 use crate::config::{ConfigError, ImageConfig};
-use crate::digest::{Digest, DigestError};
 use crate::healthcheck::Healthcheck;
 use crate::manifest::{Manifest, Platform, PlatformError};
 use crate::store::ImageStore;
@@ -29,15 +28,6 @@ pub struct Image {
     pub config: ImageConfig,
     /// From the base up.
     pub layers: Vec<Layer>,
-}
-
-/// A blob some document refers to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blob {
-    /// Digest of its bytes.
-    pub digest: Digest,
-    /// Their number.
-    pub size: u64,
 }
 
 /// One layer of an image.

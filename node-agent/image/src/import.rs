@@ -12,6 +12,7 @@ mod rootfs;
 mod source;
 mod staging;
 
+use crate::manifest::host_architecture;
 use std::io::Read;
 use std::path::Path;
 
@@ -206,14 +207,4 @@ fn stage_json(what: &str, value: &impl Serialize, staging: &mut Staging<'_>) -> 
 
 fn oci_digest(digest: &Digest) -> Result<oci_spec::image::Digest, ImportError> {
     digest.to_string().parse().map_err(ImportError::Specification)
-}
-
-/// This machine's architecture in the specification's words.
-pub(crate) fn host_architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "x86" => "386",
-        other => other,
-    }
 }

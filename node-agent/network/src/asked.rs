@@ -13,24 +13,17 @@
 //!
 //! A VXLAN device can report such addresses, too (`proxy l2miss l3miss`), but it drops the packet, and all ARP messages between nodes.
 
+use crate::node::{ASK_TAIL, NodeNetwork};
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::net::Ipv4Addr;
+use std::{fs, io};
 
 use tokio::io::unix::AsyncFd;
 
 use crate::address::Mac;
 use crate::arp::Request;
 use crate::netns::NetNsError;
-use crate::node::NodeNetwork;
 use crate::sys::{OFFLOAD_HEADER_BYTES, PacketSocket};
-
-/// The bridge's port that receives what nobody takes.
-pub const ASK: &str = "dray-ask";
-
-/// The link where it comes out.
-pub const ASK_TAIL: &str = "dray-asked";
 
 /// Room for frames that wait to be looked at, in bytes. What doesn't fit is lost, and its sender repeats it.
 const BUFFER_BYTES: i32 = 1 << 20;

@@ -7,6 +7,7 @@
 //! A routing rule leads the tunnel's datagrams into the link. The tunnel knows nothing of it. The private key is made here and kept by
 //! the kernel alone. If there is a link of this name already, it is used: a program may have made it on a kernel without WireGuard.
 
+use crate::node::{ENCRYPTING, NodeError, NodeNetwork, WIREGUARD_OVERHEAD_BYTES, set, underlay_mtu};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
@@ -17,21 +18,16 @@ use rtnetlink::{LinkWireguard, RouteMessageBuilder};
 
 use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::NetNsError;
-use crate::node::{NodeError, NodeNetwork, set, underlay_mtu};
 use crate::tool;
 
 /// The program that sets keys and peers.
 const WG: &str = "wg";
-/// The link that encrypts.
-pub(crate) const ENCRYPTING: &str = "dray-wg";
 /// The link's own address, which nobody uses: the same on each node.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
 /// The usual port for encrypted packets (UDP).
 pub const WIREGUARD_PORT: u16 = 51820;
 /// The routing table for what is to be encrypted.
 const TABLE: u32 = 51820;
-/// Bytes that encryption adds to a packet. WireGuard's own default counts the same.
-pub(crate) const OVERHEAD_BYTES: u32 = 80;
 
 /// Why nothing can be encrypted.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +61,7 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
         let port = WIREGUARD_PORT.to_string();
         wg(&["set", ENCRYPTING, "listen-port", &port, "private-key", "/dev/stdin"], &key)?;
     }
-    let mtu = underlay_mtu(&netlink, underlay).await? - OVERHEAD_BYTES;
+    let mtu = underlay_mtu(&netlink, underlay).await? - WIREGUARD_OVERHEAD_BYTES;
     let link = netlink.get(ENCRYPTING).await?;
     // Packets come in here from addresses to which others leave elsewhere. The kernel allows that to links with some address.
     set(&format!("net/ipv4/conf/{ENCRYPTING}/rp_filter"), "2");

@@ -12,6 +12,7 @@
 //!
 //! Answers take the way to the task that all packets take. The kernel forgets the entry when the connection ends.
 
+use crate::service::Service;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -34,7 +35,6 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BRIDGE;
-use crate::guard::{Published, Transport};
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::node::NodeNetwork;
@@ -425,4 +425,25 @@ impl Entry {
         };
         is_task(task.ip()).then_some(Flow { task, outside, transport, gateway })
     }
+}
+
+/// A transport protocol with ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Transport {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+/// Where a port of the node leads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Published {
+    /// One of these tasks is chosen for each connection.
+    pub to: Service,
+    /// On which port they listen.
+    pub port: u16,
+    /// All tasks that can serve, also those that aren't chosen here.
+    pub ready: BTreeSet<Ipv4Addr>,
 }

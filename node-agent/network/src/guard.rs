@@ -6,18 +6,14 @@
 
 mod rules;
 
+use crate::flows::{Published, Transport};
+use crate::{flows, tool};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::net::Ipv4Addr;
+use std::{fs, io};
 
-use serde::{Deserialize, Serialize};
-
-use crate::flows;
 use crate::netns::NetNsError;
 use crate::node::{NodeNetwork, set};
-use crate::service::Service;
-use crate::tool;
 
 /// The program that loads the rules.
 const NFT: &str = "nft";
@@ -62,27 +58,6 @@ pub struct Rules {
     pub opens_nodes: bool,
     /// Ports of this node that lead to tasks.
     pub published: BTreeMap<(Transport, u16), Published>,
-}
-
-/// A transport protocol with ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Transport {
-    /// TCP.
-    Tcp,
-    /// UDP.
-    Udp,
-}
-
-/// Where a port of the node leads.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Published {
-    /// One of these tasks is chosen for each connection.
-    pub to: Service,
-    /// On which port they listen.
-    pub port: u16,
-    /// All tasks that can serve, also those that aren't chosen here.
-    pub ready: BTreeSet<Ipv4Addr>,
 }
 
 /// Why the packet filter can't be set.

@@ -14,13 +14,13 @@
 //!
 //! If the agent dies the frames are lost and TCP sends them again: slower, still right.
 
-use std::io;
+use crate::node::{HOLD, NodeNetwork};
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -29,14 +29,7 @@ use crate::address::{Mac, host_end_name};
 use crate::arp::Request;
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
-use crate::node::NodeNetwork;
 use crate::sys::PacketSocket;
-
-/// The bridge's port that frames of frozen instances are sent to.
-pub const HOLD: &str = "dray-hold";
-
-/// The link where they come out.
-pub const HOLD_TAIL: &str = "dray-held";
 
 /// Room for held frames per instance, in bytes; the kernel doubles it for its own bookkeeping.
 const BUFFER_BYTES: i32 = 4 << 20;

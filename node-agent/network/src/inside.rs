@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use crate::address::HOST_END_PREFIX;
 use crate::bridge::{BRIDGE, VOID};
-use crate::guard::Transport;
+use crate::flows::Transport;
 use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::{NetNs, NetNsError};
 use crate::node::NodeNetwork;

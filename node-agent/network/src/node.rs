@@ -1,11 +1,12 @@
 //! A node's network as a whole: made once when the agent starts, then handed to everything else here.
 
+use crate::bridge::{self, BRIDGE, BridgeSpec, Role, VOID};
+use crate::vxlan::{self, TUNNEL, TunnelSpec};
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::{fs, io};
 
 use tokio::sync::Mutex;
 
@@ -13,14 +14,9 @@ use ipnet::Ipv4Net;
 use rtnetlink::LinkVeth;
 
 use crate::address::{HOST_END_PREFIX, Mac};
-use crate::asked::{ASK, ASK_TAIL};
-use crate::bridge::{self, BRIDGE, BridgeSpec, Role, VOID};
-use crate::encryption::{self, ENCRYPTING};
-use crate::hold::{HOLD, HOLD_TAIL};
 use crate::netlink::{Link, LinkError, Netlink};
 use crate::netns::NetNs;
 use crate::sys::PacketSocket;
-use crate::vxlan::{self, TUNNEL, TunnelSpec};
 
 /// What new namespaces' own tables of TCP connections have, in entries of 8 bytes. More connections than that share them.
 const CONNECTIONS: &str = "16384";
@@ -29,7 +25,7 @@ const CONNECTIONS: &str = "16384";
 pub const MTU_MIN: u32 = 576;
 
 /// Packets between nodes must have room for those of containers, and for what is added.
-const UNDERLAY_MTU_MIN: u32 = MTU_MIN + vxlan::OVERHEAD_BYTES + encryption::OVERHEAD_BYTES;
+const UNDERLAY_MTU_MIN: u32 = MTU_MIN + vxlan::OVERHEAD_BYTES + WIREGUARD_OVERHEAD_BYTES;
 
 /// What a node's network is made from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,7 +254,7 @@ pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, 
 
 /// What the network between the nodes takes, less what is added to each packet.
 async fn largest_packet(netlink: &Netlink, underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeError> {
-    let added = if is_encrypted { encryption::OVERHEAD_BYTES } else { 0 } + vxlan::OVERHEAD_BYTES;
+    let added = if is_encrypted { WIREGUARD_OVERHEAD_BYTES } else { 0 } + vxlan::OVERHEAD_BYTES;
     Ok(underlay_mtu(netlink, underlay).await? - added)
 }
 
@@ -321,3 +317,21 @@ async fn ensure_outlet(
     }
     Ok((port, tail))
 }
+
+/// The link that encrypts.
+pub(crate) const ENCRYPTING: &str = "dray-wg";
+
+/// Bytes that encryption adds to a packet. WireGuard's own default counts the same.
+pub(crate) const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
+
+/// The bridge's port that receives what nobody takes.
+pub const ASK: &str = "dray-ask";
+
+/// The link where it comes out.
+pub const ASK_TAIL: &str = "dray-asked";
+
+/// The bridge's port that frames of frozen instances are sent to.
+pub const HOLD: &str = "dray-hold";
+
+/// The link where they come out.
+pub const HOLD_TAIL: &str = "dray-held";

@@ -8,6 +8,7 @@
 
 mod client;
 mod error;
+mod http;
 mod login;
 mod pull;
 mod push;

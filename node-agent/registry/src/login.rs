@@ -4,8 +4,8 @@ use reqwest::header::WWW_AUTHENTICATE;
 use reqwest::{RequestBuilder, Response, Url};
 use serde_json::Value;
 
-use crate::client::{ANSWER_TIMEOUT, body, succeeded, within};
 use crate::error::RegistryError;
+use crate::http::{ANSWER_TIMEOUT, body, succeeded, within};
 
 /// A user's name and password. It has no `Debug`, so that it can't reach a log.
 #[derive(Clone)]

@@ -6,8 +6,9 @@ use futures::Stream;
 use reqwest::header::{ACCEPT, RANGE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 
-use crate::client::{Repository, STALL_TIMEOUT, body, header, within};
+use crate::client::Repository;
 use crate::error::RegistryError;
+use crate::http::{STALL_TIMEOUT, body, header, within};
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";

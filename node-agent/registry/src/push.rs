@@ -10,8 +10,9 @@ use reqwest::{Body, Method, RequestBuilder, Url};
 use tokio::fs::File;
 use tokio_util::io::ReaderStream;
 
-use crate::client::{ANSWER_TIMEOUT, Repository, header};
+use crate::client::Repository;
 use crate::error::RegistryError;
+use crate::http::{ANSWER_TIMEOUT, header};
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// An upload that is slower than this is given up.

@@ -4,8 +4,9 @@ use reqwest::{Method, Url};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::client::{DOCKER_HUB, Registry, Repository, body, header};
+use crate::client::{DOCKER_HUB, Registry, Repository};
 use crate::error::RegistryError;
+use crate::http::{body, header};
 
 /// How many pages of a list are read.
 const PAGES_MAX: usize = 200;

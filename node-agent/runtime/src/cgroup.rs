@@ -17,9 +17,8 @@ mod limits;
 mod usage;
 
 use std::error::Error;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use cgroups_rs::cpu::CpuController;
 use cgroups_rs::error::ErrorKind;
@@ -149,3 +148,6 @@ impl Cgroup {
         }
     }
 }
+
+/// How many processes and threads a container may have, if the workload doesn't say.
+pub(crate) const PIDS: u64 = 4096;

@@ -7,8 +7,10 @@
 mod container;
 mod delete;
 mod events;
-mod process;
 
+use crate::bundle::read_bundle;
+use crate::bundle::{Bundle, SPEC_FILE};
+use crate::protocol::RequestError;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -18,21 +20,16 @@ use std::process::{Command, Stdio};
 
 use thiserror::Error;
 
-use crate::bundle::{Bundle, InstanceId};
+use crate::channel;
+use crate::id::InstanceId;
 use crate::program::{Program, ProgramError};
-use crate::shim::channel;
-use crate::shim::protocol::{Request, RestoreOrder};
-use crate::shim::state::{State, StateError, read_state};
+use crate::protocol::{Request, RestoreOrder};
+use crate::state::{State, StateError, read_state};
 use dray_linux::file::replace_file;
 
-pub use container::{Attachment, Container, RequestError};
+pub use container::{Attachment, Container};
 pub use delete::DeleteError;
-pub(crate) use delete::read_bundle;
 pub use events::Events;
-pub use process::Process;
-
-/// The file in an instance's directory that holds its [`Bundle`].
-pub const SPEC_FILE: &str = "spec.json";
 
 /// The file in an instance's directory to which its shim writes its own errors.
 const SHIM_LOG: &str = "shim.log";

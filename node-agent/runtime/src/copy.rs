@@ -22,11 +22,13 @@ use nix::sys::prctl::{set_dumpable, set_no_new_privs};
 use nix::unistd::{Gid, Uid, chroot, fchdir, setgroups, setresgid, setresuid};
 use serde::{Deserialize, Serialize};
 
-use crate::bundle::{Bundle, InstanceId};
-use crate::client::{Process, Runtime, read_bundle};
+use crate::bundle::{Bundle, read_bundle};
+use crate::client::Runtime;
+use crate::id::InstanceId;
 use crate::namespaces::IdmapNamespace;
+use crate::pidfd::Process;
 use crate::rootfs;
-use crate::shim::state::{ProcessId, State};
+use crate::state::{ProcessId, State};
 use crate::sys::exit_now;
 
 /// The capabilities that the helper keeps in the container's user namespace.

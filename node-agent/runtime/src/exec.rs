@@ -8,6 +8,7 @@
 
 mod helper;
 
+use crate::terminal::TerminalSize;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
@@ -19,11 +20,10 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::client::RequestError;
+use crate::channel::Channel;
 use crate::program::Program;
-use crate::shim::channel::Channel;
-use crate::shim::protocol::Refusal;
-use crate::shim::state::ProcessId;
+use crate::protocol::{Refusal, RequestError};
+use crate::state::ProcessId;
 
 pub(crate) use helper::run;
 
@@ -40,15 +40,6 @@ pub struct ExecRequest {
     pub user: Option<String>,
     /// The size of the command's terminal. `None` gives the command three pipes instead.
     pub terminal: Option<TerminalSize>,
-}
-
-/// The size of a terminal in characters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TerminalSize {
-    /// Height in lines.
-    pub rows: u16,
-    /// Width in characters.
-    pub columns: u16,
 }
 
 /// The caller's ends of a command's standard input and output. They block, and belong to the caller.

@@ -31,14 +31,13 @@ use thiserror::Error;
 
 use crate::bundle::{Bundle, Role};
 use crate::cgroup::{CgroupError, Entry};
-use crate::exec::TerminalSize;
+use crate::channel::Channel;
 use crate::process::{Program, ProgramError};
+use crate::protocol::Refusal;
 use crate::rootfs::{Rootfs, Step, Steps};
-use crate::shim::channel::Channel;
-use crate::shim::protocol::Refusal;
-use crate::shim::state::External;
+use crate::state::External;
 use crate::sys::{close_all_but, default_signal_actions, exit_now};
-use crate::terminal::open_terminal;
+use crate::terminal::{TerminalSize, open_terminal};
 use container_checkpoint::chain;
 
 use assemble::AssembleError;

@@ -14,53 +14,61 @@
 mod bundle;
 mod census;
 mod cgroup;
+mod channel;
 mod client;
 mod copy;
 mod devices;
 mod exec;
+mod grant;
+mod id;
 mod init;
 mod mounts;
 mod namespaces;
 mod overlay;
+mod pidfd;
 mod process;
 mod program;
+mod protocol;
 mod removal;
 mod rootfs;
 mod security;
 mod shim;
 mod spec;
+mod state;
 mod sys;
 mod terminal;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, Role, SeedContent, SeedFile};
+pub use bundle::SPEC_FILE;
+pub use bundle::{Bundle, IdMap, LogLimits, Role, SeedContent, SeedFile};
 pub use census::ProcessFacts;
 pub use cgroup::{
     Cgroup, CgroupError, CgroupRoot, Controller, CpuClass, CpuQuota, Hierarchy, Io, IoRates, LayoutError,
     Limits, Pressure, Usage, Version,
 };
-pub use client::{
-    AdoptError, Adopted, Attachment, Container, CreateError, DeleteError, Events, Process, RequestError,
-    Runtime, SPEC_FILE,
-};
+pub use client::{AdoptError, Adopted, Attachment, Container, CreateError, DeleteError, Events, Runtime};
 pub use copy::CopyRequest;
-pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio, TerminalSize};
+pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio};
+pub use id::{InstanceId, InvalidInstanceId};
 pub use mounts::is_reserved;
 pub use oci_spec::runtime::{Mount, Process as ProcessSpec};
+pub use pidfd::Process;
 pub use process::{UserError, command_candidates, missing_file_capabilities, user_ids};
 pub use program::ProgramError;
+pub use protocol::RequestError;
+pub use protocol::{Event, Refusal, RestoreOrder};
 pub use removal::remove_tree;
 pub use security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
 pub use shim::attached::Heard;
 pub use shim::log::log_files;
-pub use shim::protocol::{Event, Refusal, RestoreOrder};
-pub use shim::state::{Backing, Exit, External, Hook, Phase, ProcessId, STATE_FILE, State, StateError};
 pub use spec::{
     Overrides, SpecError, bind_own, bind_shared, build_spec, open_files, scratch_tmpfs, shared_memory,
 };
+pub use state::{Backing, Exit, External, Hook, Phase, ProcessId, STATE_FILE, State, StateError};
 pub use sys::{share_heaps, trim_heap};
+pub use terminal::TerminalSize;
 
 /// Runs this process as a shim or an exec helper, if `args` (the program's name first) ask for one, and returns its
 /// exit code. Call this before anything else in `main`.

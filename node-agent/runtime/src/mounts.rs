@@ -6,7 +6,7 @@ use oci_spec::runtime::Mount;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::shim::state::Backing;
+use crate::state::Backing;
 
 /// One mount of a container, below its root.
 #[derive(Debug, Clone, PartialEq, Eq)]

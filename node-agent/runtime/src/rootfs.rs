@@ -4,11 +4,10 @@
 //! namespace, a restore attaches them where CRIU finds them. Nothing becomes visible on the node.
 
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use rustix::io::Errno;
@@ -25,7 +24,7 @@ use crate::devices::{DeviceError, fill_dev};
 use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::namespaces::{IdmapNamespace, NamespaceError};
 use crate::overlay::{Layer, Overlay, OverlayError};
-use crate::shim::state::Backing;
+use crate::state::Backing;
 use crate::sys::{Depth, MountAttr, mount_setattr};
 
 /// A mount couldn't be made.

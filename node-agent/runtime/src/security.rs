@@ -1,13 +1,11 @@
 //! What a container may do: default capabilities, system calls, hidden and read-only paths.
 
 mod filter;
-mod grant;
 mod profile;
 
 use oci_spec::runtime::{Capabilities, Capability};
 
 pub(crate) use filter::{SeccompError, SeccompFilters};
-pub(crate) use grant::grant;
 pub use profile::default_seccomp;
 
 /// The capabilities that a container has in its own user namespace. Docker gives three more: `MKNOD`, by which a

@@ -7,7 +7,6 @@
 //! If the shim dies, its container dies with it: nobody would be left to freeze it when its lease ends.
 
 pub(crate) mod attached;
-pub(crate) mod channel;
 mod companion;
 mod create;
 mod filling;
@@ -15,12 +14,11 @@ mod input;
 mod life;
 pub(crate) mod log;
 mod output;
-pub(crate) mod protocol;
 mod requests;
 mod restore;
-pub(crate) mod state;
 mod timer;
 
+use crate::bundle::{Bundle, SPEC_FILE};
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
@@ -31,19 +29,16 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rustix::event::{PollFd, PollFlags, poll};
 use thiserror::Error;
 
-use crate::bundle::Bundle;
-use crate::client::SPEC_FILE;
 use crate::sys::{survive_signal, take_stdin};
 use container_checkpoint::chain;
 
-use channel::{Channel, accept};
+use crate::channel::{Channel, accept};
+use crate::protocol::{Event, Reply};
+use crate::state::{Phase, ProcessId, State, write_state};
 use create::Gate;
 use filling::Filling;
-pub(crate) use life::exit_of;
 use output::Output;
-use protocol::{Event, Reply};
 use restore::Restore;
-use state::{Phase, ProcessId, State, write_state};
 use timer::Timer;
 
 /// More agents than this don't talk to one shim.

@@ -1,5 +1,6 @@
 //! Builds an OCI runtime specification from an image's configuration and what the workload changes. Pure.
 
+use crate::cgroup::{Limits, PIDS};
 use std::path::{Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
@@ -9,16 +10,12 @@ use oci_spec::runtime::{
 };
 use thiserror::Error;
 
-use crate::cgroup::Limits;
 use crate::mounts::{NO_SYMLINKS, is_reserved};
 use crate::security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
 
 /// How many files a process may have open, if the workload doesn't say. A node whose own hard limit is lower gives
 /// that limit instead, also to a process that moves there.
 const OPEN_FILES: u64 = 65_536;
-
-/// How many processes and threads a container may have, if the workload doesn't say.
-pub(crate) const PIDS: u64 = 4096;
 
 /// A specification with this annotation asks for an open standard input. The OCI has no field for that.
 pub(crate) const STDIN_ANNOTATION: &str = "dray.stdin";

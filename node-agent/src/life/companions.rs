@@ -25,9 +25,8 @@ use container_runtime::{Adopted, Container, Event as ShimEvent, Phase, Process, 
 use dray_model::Desired;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::several::ContainerStatus;
 use dray_model::spec::Template;
-use dray_model::task::Exit;
+use dray_model::task::{ContainerStatus, Exit};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;

@@ -11,7 +11,8 @@
 use crate::ids::{CheckpointName, Epoch, NodeName, TaskId};
 use crate::migration::Terms;
 use crate::node::Capabilities;
-use crate::spec::{Labels, WorkloadSpec};
+use crate::selector::Labels;
+use crate::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

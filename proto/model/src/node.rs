@@ -5,7 +5,7 @@ use crate::ids::{NodeName, TaskId};
 use crate::migration::Engine;
 use crate::placement::Counted;
 use crate::resources::Amounts;
-use crate::spec::Labels;
+use crate::selector::Labels;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

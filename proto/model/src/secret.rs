@@ -6,7 +6,6 @@
 //! A revision's template is *pinned* to the fingerprints that its values had when the revision was written, as it is pinned to the
 //! content of its image. So a revision that comes back after a failed update has its old values again.
 
-use crate::spec::{Container, Template};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -176,40 +175,4 @@ pub enum OnChange {
     Restart,
     /// The file changes while the task runs.
     Update,
-}
-
-impl Container {
-    /// The sources of the container's variables and files.
-    pub fn sources(&self) -> impl Iterator<Item = &Source> {
-        let variables = self.env.iter().filter_map(|variable| variable.source.as_ref());
-        variables.chain(self.files.iter().map(|file| &file.source))
-    }
-}
-
-impl Template {
-    /// The sources of the variables and files of all containers.
-    pub fn sources(&self) -> impl Iterator<Item = &Source> {
-        self.containers.iter().flat_map(Container::sources)
-    }
-
-    /// The template with the pins that a function chooses.
-    #[must_use]
-    pub fn with_pins(&self, pin: impl Fn(&Source, OnChange) -> Option<u64>) -> Template {
-        let mut template = self.clone();
-        for container in &mut template.containers {
-            for source in container.env.iter_mut().filter_map(|variable| variable.source.as_mut()) {
-                source.pin = pin(source, OnChange::Restart);
-            }
-            for file in &mut container.files {
-                file.source.pin = pin(&file.source, file.on_change);
-            }
-        }
-        template
-    }
-
-    /// The template as a user writes it: it means the present values of its secrets.
-    #[must_use]
-    pub fn without_pins(&self) -> Template {
-        self.with_pins(|_, _| None)
-    }
 }

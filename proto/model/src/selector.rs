@@ -1,8 +1,7 @@
 //! Label selectors: `key=value`, `key!=value`, `key`, `!key`, `key in (a,b)`, `key notin (a,b)`, joined by commas.
 
-use crate::spec::Labels;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -136,6 +135,9 @@ fn listed<'a>(text: &'a str, operator: &str) -> Option<(&'a str, Vec<String>)> {
     let key = before.trim_end().strip_suffix(operator)?.trim_end();
     Some((key, values.split(',').map(|value| value.trim().to_owned()).collect()))
 }
+
+/// Labels of a workload or a node.
+pub type Labels = BTreeMap<String, String>;
 
 #[cfg(test)]
 mod tests {

@@ -5,25 +5,10 @@
 
 use crate::assignment::TaskAssignment;
 use crate::spec::{Container, Port, Template, VolumeMount};
-use crate::task::Exit;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most containers one task may have.
 pub const CONTAINERS_MAX: usize = 16;
-
-/// What a node says of one of several containers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContainerStatus {
-    /// The container's name.
-    pub name: String,
-    /// Whether its program runs.
-    pub running: bool,
-    /// Whether it runs and can serve.
-    pub ready: bool,
-    /// How it last ended.
-    pub last_exit: Option<Exit>,
-}
 
 impl Template {
     /// All containers but the main one.

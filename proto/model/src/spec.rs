@@ -10,14 +10,13 @@ use crate::job::{CronPolicy, JobPolicy};
 use crate::placement::{Affinity, Autoscaling, Counted, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
 use crate::sandbox::{IoLimits, SecurityContext, Tmpfs, Ulimits};
-use crate::secret::{File, Source};
+use crate::secret::{File, OnChange, Source};
 use crate::update::UpdatePolicy;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Labels of a workload or a node.
-pub type Labels = BTreeMap<String, String>;
+pub use crate::selector::Labels;
 
 /// What a user wants to run, and how.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -705,6 +704,42 @@ impl NodeLossPolicy {
             NodeLossPolicy::Restart | NodeLossPolicy::Restore => true,
             NodeLossPolicy::Wait => false,
         }
+    }
+}
+
+impl Container {
+    /// The sources of the container's variables and files.
+    pub fn sources(&self) -> impl Iterator<Item = &Source> {
+        let variables = self.env.iter().filter_map(|variable| variable.source.as_ref());
+        variables.chain(self.files.iter().map(|file| &file.source))
+    }
+}
+
+impl Template {
+    /// The sources of the variables and files of all containers.
+    pub fn sources(&self) -> impl Iterator<Item = &Source> {
+        self.containers.iter().flat_map(Container::sources)
+    }
+
+    /// The template with the pins that a function chooses.
+    #[must_use]
+    pub fn with_pins(&self, pin: impl Fn(&Source, OnChange) -> Option<u64>) -> Template {
+        let mut template = self.clone();
+        for container in &mut template.containers {
+            for source in container.env.iter_mut().filter_map(|variable| variable.source.as_mut()) {
+                source.pin = pin(source, OnChange::Restart);
+            }
+            for file in &mut container.files {
+                file.source.pin = pin(&file.source, file.on_change);
+            }
+        }
+        template
+    }
+
+    /// The template as a user writes it: it means the present values of its secrets.
+    #[must_use]
+    pub fn without_pins(&self) -> Template {
+        self.with_pins(|_, _| None)
     }
 }
 

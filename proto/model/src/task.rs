@@ -3,7 +3,6 @@
 use crate::address::Mac;
 use crate::balancer::MigrationRecord;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
-use crate::several::ContainerStatus;
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
 
@@ -189,4 +188,17 @@ impl Exit {
     pub fn success(&self) -> bool {
         self.code == 0
     }
+}
+
+/// What a node says of one of several containers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerStatus {
+    /// The container's name.
+    pub name: String,
+    /// Whether its program runs.
+    pub running: bool,
+    /// Whether it runs and can serve.
+    pub ready: bool,
+    /// How it last ended.
+    pub last_exit: Option<Exit>,
 }

@@ -13,8 +13,9 @@ pub use secrets::{SECRET_BYTES_MAX, secret_violations};
 
 use crate::ids::is_label;
 use crate::resources::{Amounts, Quantities};
+use crate::selector::Labels;
 use crate::signal::signal_number;
-use crate::spec::{Container, Labels, MigrationPolicy, Template, WorkloadSpec};
+use crate::spec::{Container, MigrationPolicy, Template, WorkloadSpec};
 use crate::update::UpdatePolicy;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -2,7 +2,8 @@
 
 use crate::ids::{NodeName, WorkloadName};
 use crate::job::Run;
-use crate::spec::{Labels, WorkloadKind, WorkloadSpec};
+use crate::selector::Labels;
+use crate::spec::{WorkloadKind, WorkloadSpec};
 use crate::update::{Revision, Rollout};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

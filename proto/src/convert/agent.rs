@@ -10,7 +10,8 @@ use dray_model::assignment::{
     VolumeDuty,
 };
 use dray_model::ids::{Epoch, NodeName};
-use dray_model::several::{CONTAINERS_MAX, ContainerStatus};
+use dray_model::several::CONTAINERS_MAX;
+use dray_model::task::ContainerStatus;
 use dray_model::{ClusterId, LogPosition, VolumeDir};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

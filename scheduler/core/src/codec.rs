@@ -2,6 +2,7 @@
 //! JSON. The only place that knows.
 
 use crate::command::{Command, Op};
+use crate::hash::digest;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::{State, Tables};
@@ -121,14 +122,6 @@ pub fn fingerprint(state: &State) -> Result<u64, EncodeError> {
 
 pub(crate) fn fingerprint_of(tables: Tables) -> Result<u64, EncodeError> {
     encode("the state", &tables.without_words()).map(|bytes| digest(&bytes))
-}
-
-/// A number that is equal for equal bytes (64-bit FNV-1a); finds replicas
-/// that differ, doesn't protect against people.
-pub fn digest(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    })
 }
 
 /// The digest of an operation's encoding: tells two requests apart that came

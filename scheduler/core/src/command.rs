@@ -619,3 +619,10 @@ impl Op {
         asked
     }
 }
+
+impl Op {
+    /// The level at which this may first be put into the log.
+    pub fn needs(&self) -> Level {
+        if matches!(self, Op::TestNextLevel) { Level::TEST_NEXT } else { Level::FIRST }
+    }
+}

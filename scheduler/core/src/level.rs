@@ -6,7 +6,6 @@
 //!
 //! Until Dray 1.0 there is one level, and formats change freely. [`Level::TEST_NEXT`] keeps the mechanism tested.
 
-use crate::command::Op;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -43,12 +42,5 @@ impl Level {
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)
-    }
-}
-
-impl Op {
-    /// The level at which this may first be put into the log.
-    pub fn needs(&self) -> Level {
-        if matches!(self, Op::TestNextLevel) { Level::TEST_NEXT } else { Level::FIRST }
     }
 }

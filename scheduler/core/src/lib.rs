@@ -20,6 +20,7 @@ pub mod clock;
 pub mod codec;
 pub mod command;
 pub mod council;
+pub mod hash;
 pub mod level;
 pub mod liveness;
 pub mod load;
@@ -34,7 +35,6 @@ mod spares;
 pub mod state;
 #[cfg(test)]
 mod testing;
-pub mod waiting;
 
 pub use apply::apply;
 pub use assignment::{assignment, news};

@@ -32,8 +32,9 @@
 //!
 //! A node whose machine is off for good, as the user said who deleted it, is in touch with nobody: it never counts.
 
+pub(crate) mod council;
+
 use crate::command::Op;
-use crate::council;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::{Liveness, Node};

@@ -2,6 +2,7 @@
 //!
 //! [`Constraints::check`] is the one answer to "can it?": placing, draining, balancing, validating and explaining all ask it.
 
+pub(crate) mod checkpointing;
 mod constraints;
 mod draining;
 mod moving;
@@ -10,6 +11,7 @@ mod room;
 mod shortage;
 mod tally;
 mod terms;
+pub mod waiting;
 
 pub(crate) use constraints::{Constraints, Fit, mebibytes};
 pub use draining::{DrainPlan, plan_drain};
@@ -291,4 +293,11 @@ pub(crate) fn check_room(needs: Amounts, free: Amounts) -> Result<(), Obstacle> 
         return Err(Obstacle::Pids { needs: needs.pids, free: free.pids });
     }
     Ok(())
+}
+
+impl VolumeGroup<'_> {
+    /// Whether the group's task could run on a node, as far as the node's labels and directories go.
+    pub(crate) fn suits(&self, node: &Node) -> bool {
+        self.spec().is_none_or(|spec| check_suits(&Needs::of_spec(spec), node).is_ok())
+    }
 }

@@ -14,7 +14,7 @@ mod queue;
 mod replicas;
 mod rollout;
 
-pub(crate) use placement::{by_priority, due, why_waits};
+pub(crate) use placement::{by_priority, due};
 
 use crate::command::Op;
 use crate::load::Loads;

@@ -10,7 +10,6 @@
 //!                    '------------------'  another node is chosen: the complete replica is retired, and kept until then
 //! ```
 
-use crate::place::{Needs, check_suits};
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::replication::ReplicationPolicy;
@@ -139,7 +138,7 @@ impl<'a> VolumeGroup<'a> {
     }
 
     /// The spec of the workload that uses the group.
-    fn spec(&self) -> Option<&'a WorkloadSpec> {
+    pub(crate) fn spec(&self) -> Option<&'a WorkloadSpec> {
         let id = &self.first().id;
         self.state.workload(&id.task.workload).filter(|_| !id.is_left_behind()).map(|workload| &workload.spec)
     }
@@ -154,11 +153,6 @@ impl<'a> VolumeGroup<'a> {
         let is_drained = self.state.node(&self.first().node).is_some_and(|node| node.draining);
         let is_seated = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
         (is_drained && !is_seated) || self.destination().is_some()
-    }
-
-    /// Whether the group's task could run on a node, as far as the node's labels and directories go.
-    pub(crate) fn suits(&self, node: &Node) -> bool {
-        self.spec().is_none_or(|spec| check_suits(&Needs::of_spec(spec), node).is_ok())
     }
 
     /// The disk capacity that a replica on a node needs beyond what the node already holds of one.
@@ -220,5 +214,12 @@ impl fmt::Display for FailoverBlocker {
                 write!(f, "the replica on {node} is {lag} behind, more than maxLag ({max_lag})")
             }
         }
+    }
+}
+
+impl State {
+    /// Whether a slot can go on although the node with its volumes is lost: another node has a recent replica of all of them.
+    pub(crate) fn has_heir(&self, slot: &TaskId) -> bool {
+        VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
     }
 }

@@ -35,7 +35,6 @@ pub use volumes::Volumes;
 use crate::council::Councils;
 use crate::level::Level;
 use crate::outcome::{Change, Concerned};
-use crate::replication::VolumeGroup;
 use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
@@ -389,11 +388,6 @@ impl State {
     /// The volumes that go wherever a task goes: all of its slot, if its template has any.
     pub(crate) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         self.tables.carried_volumes(id)
-    }
-
-    /// Whether a slot can go on although the node with its volumes is lost: another node has a recent replica of all of them.
-    pub(crate) fn has_heir(&self, slot: &TaskId) -> bool {
-        VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
     }
 
     /// Whether a node is in the cluster and isn't lost.

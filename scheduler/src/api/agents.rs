@@ -7,7 +7,7 @@ use crate::agents::{MESSAGE_MAX, peer};
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::v1::containers_client::ContainersClient;
 use dray_proto::v1::peer_client::PeerClient;
-use scheduler_core::waiting::reason;
+use scheduler_core::place::waiting::reason;
 use scheduler_core::{Refusal, State};
 use std::net::SocketAddr;
 use tonic::transport::Channel;

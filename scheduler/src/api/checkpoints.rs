@@ -15,7 +15,7 @@ use dray_proto::convert::Invalid;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use scheduler_core::checkpoints::{chain, restorable};
-use scheduler_core::waiting::Reasons;
+use scheduler_core::place::waiting::Reasons;
 use scheduler_core::{Change, Op, Refusal, Reply, State};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

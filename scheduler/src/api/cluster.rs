@@ -6,7 +6,7 @@ use super::{Api, WriteOptions};
 use crate::bootstrap;
 use dray_model::spec::Labels;
 use dray_proto::v1 as wire;
-use scheduler_core::waiting::Reasons;
+use scheduler_core::place::waiting::Reasons;
 use scheduler_core::{Change, Op, State};
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};

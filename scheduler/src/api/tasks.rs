@@ -13,7 +13,7 @@ use dray_model::spec::{Container, Labels};
 use dray_model::task::Motion;
 use dray_model::{MigrationPhase, Task, TaskPhase, Workload};
 use dray_proto::v1 as wire;
-use scheduler_core::waiting::Reasons;
+use scheduler_core::place::waiting::Reasons;
 use scheduler_core::{Change, Op, Refusal, State};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

@@ -12,7 +12,7 @@ use dray_model::spec::Labels;
 use dray_model::{Task, TaskPhase, Workload};
 use dray_proto::convert::checked_workload;
 use dray_proto::v1 as wire;
-use scheduler_core::waiting::Reasons;
+use scheduler_core::place::waiting::Reasons;
 use scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};

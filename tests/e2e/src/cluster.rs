@@ -1,16 +1,19 @@
 //! One cluster, through the commands a user has.
 
-use crate::audit::Baseline;
+pub mod audit;
+pub mod disks;
+pub mod faults;
+pub mod leaks;
+
 use crate::client::{Counting, Job};
-use crate::disks;
-use crate::faults::{Action, Failpoint, Point};
-use crate::leaks::{Machine, Marks};
-use crate::process;
 use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};
-use crate::wait;
+use crate::{process, wait};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use audit::Baseline;
 use dray_local::{Layout, Member};
 pub use dray_proto::version::SIMULATE_NEXT;
+use faults::{Action, Failpoint, Point};
+use leaks::{Machine, Marks};
 use serde::de::DeserializeOwned;
 use std::fs::File;
 use std::io::Write;

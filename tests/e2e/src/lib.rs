@@ -11,15 +11,11 @@
 //! Nothing here sleeps for a result: [`wait`] polls for a condition until a
 //! deadline.
 
-pub mod audit;
 pub mod client;
 pub mod cluster;
 pub mod criu_log;
 pub mod dialling;
-pub mod disks;
-pub mod faults;
 pub mod interrupt;
-pub mod leaks;
 pub mod link;
 pub mod load;
 pub mod manifest;

@@ -16,8 +16,8 @@ mod tally;
 pub use plan::{Fault, Moment, Step};
 pub use tally::{Failure, Tally};
 
+use crate::cluster::disks::THICK_VOLUMES;
 use crate::cluster::{Cluster, Size, with_disks};
-use crate::disks::THICK_VOLUMES;
 use crate::view::Migration;
 use crate::wait;
 use anyhow::{Context, Result, ensure};

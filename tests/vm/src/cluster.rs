@@ -1,9 +1,8 @@
 //! Machines that are a Dray cluster: installed by `deploy/install.sh`, configured as `docs/install.md` says.
 
 use crate::guest::Guest;
-use crate::machine::{Kernel, Machine, Place};
+use crate::machine::{Kernel, Machine, Place, Size};
 use crate::payload::MOUNT;
-use crate::power;
 use crate::wire;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use dray_e2e::view::{List, Migration, Node, Task};
@@ -12,17 +11,6 @@ use serde::de::DeserializeOwned;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// Which machines.
-#[derive(Debug, Clone, Copy)]
-pub struct Size {
-    /// How many.
-    pub machines: u8,
-    /// What each of them has.
-    pub memory_mib: u32,
-    /// The model that QEMU emulates.
-    pub processor: &'static str,
-}
 
 /// For whatever takes seconds on a machine that isn't emulated.
 pub const PATIENT: Duration = Duration::from_secs(600);
@@ -148,7 +136,7 @@ impl Cluster {
         guest.run(&format!("cat >>/etc/dray/scheduler.toml <<'END'\n{TIMING}END"), SOON)?;
         guest.run(&adapt("node-agent.toml", &agent), SOON)?;
         // The only thing here that an administrator wouldn't do: the agents can be held up at a known place.
-        let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={}\n", power::SWITCHES);
+        let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={}\n", SWITCHES);
         guest.put("/etc/systemd/system/dray-node-agent.service.d/failpoints.conf", switches.as_bytes())?;
         guest.run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin"), PATIENT)?;
         Ok(())
@@ -276,3 +264,6 @@ fn prepare(machine: &Machine) -> Result<()> {
     );
     machine.guest().run(&script, PATIENT).map(drop)
 }
+
+/// Where each agent looks for the places at which it shall stop. Gone with the power.
+pub(crate) const SWITCHES: &str = "/run/failpoints";

@@ -8,12 +8,8 @@
 
 pub mod cluster;
 pub mod counter;
-pub mod crossing;
 pub mod guest;
-pub mod kernel;
 pub mod machine;
 pub mod payload;
-pub mod power;
 pub mod steps;
-mod upgrade;
 pub mod wire;

@@ -1,7 +1,6 @@
 //! A machine in QEMU: emulated without KVM, booted from a disk of its own over the common image, with one network
 //! card on the test's wire. It ends with this process at the latest.
 
-use crate::cluster::Size;
 use crate::guest::Guest;
 use crate::wire::Socket;
 use anyhow::{Context, Result, ensure};
@@ -230,6 +229,17 @@ impl Drop for Machine {
     fn drop(&mut self) {
         self.cut_power();
     }
+}
+
+/// Which machines.
+#[derive(Debug, Clone, Copy)]
+pub struct Size {
+    /// How many.
+    pub machines: u8,
+    /// What each of them has.
+    pub memory_mib: u32,
+    /// The model that QEMU emulates.
+    pub processor: &'static str,
 }
 
 #[cfg(test)]

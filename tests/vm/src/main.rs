@@ -2,11 +2,11 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
-use dray_vm::cluster::{Cluster, Size};
-use dray_vm::machine::Place;
+use dray_vm::cluster::Cluster;
+use dray_vm::counter;
+use dray_vm::machine::{Place, Size};
 use dray_vm::payload::{self, Contents, Test};
-use dray_vm::steps::{Lab, Step};
-use dray_vm::{counter, kernel, steps};
+use dray_vm::steps::{self, Lab, Step, kernel};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,9 +1,13 @@
 //! What is to be seen on the machines, in the order of the run: each step leaves the cluster as the next one needs it.
 
+pub mod crossing;
+pub mod kernel;
+pub mod power;
+pub mod upgrade;
+
 use crate::cluster::{Cluster, PATIENT, SOON};
 use crate::counter::Counter;
 use crate::payload::{MOUNT, Test};
-use crate::{crossing, kernel, power, upgrade};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::Tally;
 use dray_e2e::view::Migration;

@@ -2,8 +2,7 @@
 
 use super::units::{self, Unit};
 use super::{Context, Service, Step, carry, legal, mounts, objects, ports};
-use crate::node::Node;
-use crate::report::Result;
+use crate::node::{Node, Result};
 use crate::{Build, Variables};
 use std::time::Duration;
 

@@ -3,9 +3,8 @@
 use super::mounts::Mount;
 use super::objects::{BYTES_MAX, Kind, key_for};
 use super::{Context, Service};
-use crate::node::{Node, cleaned, shown};
+use crate::node::{Node, Result, cleaned, shown};
 use crate::read;
-use crate::report::Result;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -2,8 +2,7 @@
 
 use super::{Context, Service, Step, carry, units};
 use crate::PROJECT_LABEL;
-use crate::node::Node;
-use crate::report::Result;
+use crate::node::{Node, Result};
 use std::time::Duration;
 
 pub(super) const STEPS: &[Step] = &[kind, update, restart, stop, placement];

@@ -6,8 +6,8 @@
 
 use super::services::{Service, in_order};
 use super::{Context, ports};
-use crate::node::Node;
-use crate::report::{Report, Result};
+use crate::node::{Node, Result};
+use crate::report::Report;
 use crate::{Condition, Need};
 
 /// The keys of a service that hold for its whole task.

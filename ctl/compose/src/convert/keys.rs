@@ -3,8 +3,8 @@
 //! A key is *left out*, with a note, if programs do the same work without it. It is *refused* if they would lose data, a
 //! protection, or something that they need.
 
-use crate::node::{Node, Value};
-use crate::report::{Report, Result, meant};
+use crate::node::{Node, Result, Value, meant};
+use crate::report::Report;
 
 /// The keys that are converted, or that mean nothing for what runs. `*` stands for each item, or for each name.
 const TAKEN: &[(&str, &str)] = &[

@@ -2,9 +2,8 @@
 
 use super::container::build_context;
 use super::{Context, Service, carry, copies, is_external, legal, units};
-use crate::node::Node;
+use crate::node::{Node, Result};
 use crate::read::merge;
-use crate::report::Result;
 use std::path::{Path, PathBuf};
 
 /// What a volume without a stated size counts for in a node's disk capacity.

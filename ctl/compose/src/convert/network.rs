@@ -2,8 +2,7 @@
 //! outside (`egress`), and what names mean (`hostAliases`).
 
 use super::{Context, Group, Service, is_external, legal};
-use crate::node::Node;
-use crate::report::Result;
+use crate::node::{Node, Result};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

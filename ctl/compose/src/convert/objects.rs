@@ -1,9 +1,8 @@
 //! Converts `secrets`, `configs` and the variables of a service, and makes the Secrets and Configs for them.
 
 use super::{Context, Service, carry, document, is_external, legal, units};
-use crate::node::{Node, Value};
+use crate::node::{Node, Result, Value};
 use crate::read::{self, dotenv};
-use crate::report::Result;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
 

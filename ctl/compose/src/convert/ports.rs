@@ -1,8 +1,8 @@
 //! Converts `ports`. A published port is open on every address of every node, so a port that was meant for one address is never published.
 
 use super::{Context, Group, Service, legal};
-use crate::node::Node;
-use crate::report::{Report, Result};
+use crate::node::{Node, Result};
+use crate::report::Report;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;

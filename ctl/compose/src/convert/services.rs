@@ -3,8 +3,7 @@
 use super::mounts::{self, Mount};
 use super::{Context, keys};
 use crate::Condition;
-use crate::node::Node;
-use crate::report::{Result, meant};
+use crate::node::{Node, Result, meant};
 
 pub(super) struct Service<'a> {
     pub(super) name: &'a str,

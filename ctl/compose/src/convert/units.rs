@@ -1,7 +1,6 @@
 //! Converts single values from the way Compose writes them to the way manifests do.
 
-use crate::node::{Node, Value};
-use crate::report::Result;
+use crate::node::{Node, Result, Value};
 use std::time::Duration;
 
 /// Converts a value. Null means that the field is left out.

@@ -2,8 +2,7 @@
 
 use super::variables::expand;
 use crate::Variables;
-use crate::node::Place;
-use crate::report::Result;
+use crate::node::{Place, Result};
 use std::path::Path;
 
 /// The variables of a file. Values may use `outer` variables, and those of earlier lines.

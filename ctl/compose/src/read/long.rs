@@ -1,7 +1,7 @@
 //! Rewrites the short forms of a service's keys as long forms. Merging and converting then know only one form.
 
-use crate::node::{Node, Value, cleaned};
-use crate::report::{Report, Result};
+use crate::node::{Node, Result, Value, cleaned};
+use crate::report::Report;
 use std::path::Path;
 
 /// Rewrites one value.

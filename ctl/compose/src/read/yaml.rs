@@ -1,7 +1,6 @@
 //! Turns YAML into a tree. Aliases and `<<` are replaced by what they stand for.
 
-use crate::node::{File, Merging, Node, Place, Value};
-use crate::report::Result;
+use crate::node::{File, Merging, Node, Place, Result, Value};
 use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
 use std::collections::BTreeMap;
 use std::sync::Arc;

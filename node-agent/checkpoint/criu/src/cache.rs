@@ -16,7 +16,7 @@ use rustix::fs::statfs;
 use thiserror::Error;
 
 use crate::jail::{Jail, Shown};
-use crate::launch::feature_check;
+use crate::rpc::feature_check;
 use crate::session::{Place, Session, SessionError};
 use crate::sys::ChildMount;
 

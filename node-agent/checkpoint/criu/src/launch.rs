@@ -1,13 +1,13 @@
 //! Finds CRIU, and asks for its version and features.
 
+use crate::rpc::{Kind, Request, feature_check};
 use std::path::{Path, PathBuf};
-use std::{env, fmt, fs, io};
+use std::{env, fmt};
 
 use thiserror::Error;
 
 use crate::cache::{CacheError, KernelCache};
 use crate::jail::{Jail, Shown};
-use crate::rpc::{Features, Kind, Request};
 use crate::session::{Place, Session, SessionError};
 
 /// The environment variable with the path of CRIU. It comes before all other places.
@@ -167,12 +167,6 @@ impl Criu {
     }
 }
 
-/// Has CRIU check its features, for which it also probes the kernel. The conversation stays open.
-pub(super) fn feature_check() -> Request {
-    let features = Features { mem_track: Some(true), lazy_pages: Some(true) };
-    Request { features: Some(features), keep_open: Some(true), ..Request::of(Kind::FeatureCheck) }
-}
-
 fn candidates() -> Vec<PathBuf> {
     if let Some(named) = env::var_os(ENVIRONMENT) {
         return vec![PathBuf::from(named)];
@@ -180,88 +174,4 @@ fn candidates() -> Vec<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let searched = env::split_paths(&path).map(|dir| dir.join("criu"));
     [PathBuf::from(INSTALLED)].into_iter().chain(searched).collect()
-}
-
-/// The directories of the cgroups that this process is in, in the hierarchies to which `dirs` belong.
-pub(super) fn own_cgroups(dirs: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
-    let table = fs::read_to_string("/proc/self/cgroup")?;
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    dirs.iter().map(|dir| own_cgroup(dir, &table, &mounts)).collect()
-}
-
-/// Finds the mount that `dir` is below, and the line of `/proc/self/cgroup` that belongs to it (proc_pid_mountinfo(5),
-/// cgroups(7)).
-fn own_cgroup(dir: &Path, table: &str, mounts: &str) -> io::Result<PathBuf> {
-    let missing = || io::Error::other(format!("{} is in no mounted cgroup hierarchy", dir.display()));
-    let mount = mounts
-        .lines()
-        .filter_map(CgroupMount::parse)
-        .filter(|mount| dir.starts_with(mount.point))
-        .max_by_key(|mount| mount.point.len())
-        .ok_or_else(missing)?;
-    let line = table.lines().filter_map(|line| line.split_once(':')).find_map(|(_, rest)| {
-        let (names, path) = rest.split_once(':')?;
-        mount.is_for(names).then_some(path)
-    });
-    let path = line.ok_or_else(missing)?;
-    let below = Path::new(path).strip_prefix(mount.root).map_err(|_| missing())?;
-    Ok(Path::new(mount.point).join(below))
-}
-
-/// A mounted hierarchy of cgroups.
-struct CgroupMount<'a> {
-    root: &'a str,
-    point: &'a str,
-    unified: bool,
-    options: &'a str,
-}
-
-impl<'a> CgroupMount<'a> {
-    fn parse(line: &'a str) -> Option<Self> {
-        let (left, right) = line.split_once(" - ")?;
-        let mut left = left.split(' ').skip(3);
-        let mut right = right.split(' ');
-        let unified = match right.next()? {
-            "cgroup2" => true,
-            "cgroup" => false,
-            _ => return None,
-        };
-        Some(Self { root: left.next()?, point: left.next()?, unified, options: right.nth(1)? })
-    }
-
-    /// Whether a line of `/proc/self/cgroup` with these controllers belongs to this hierarchy.
-    fn is_for(&self, names: &str) -> bool {
-        if self.unified {
-            return names.is_empty();
-        }
-        names.split(',').any(|name| !name.is_empty() && self.options.split(',').any(|option| option == name))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const HYBRID: &str = "\
-30 24 0:26 / /sys/fs/cgroup ro - tmpfs tmpfs ro
-31 30 0:27 / /sys/fs/cgroup/cpu,cpuacct rw shared:9 - cgroup cgroup rw,cpu,cpuacct
-32 30 0:28 /jail /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory
-33 30 0:29 / /sys/fs/cgroup/systemd rw - cgroup cgroup rw,xattr,name=systemd
-34 30 0:30 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw,nsdelegate";
-    const TABLE: &str =
-        "4:memory:/jail/agent\n3:cpu,cpuacct:/a\n2:name=systemd:/init.scope\n0::/user.slice/x";
-
-    #[track_caller]
-    fn check(dir: &str, own: Option<&str>) {
-        assert_eq!(own_cgroup(Path::new(dir), TABLE, HYBRID).ok(), own.map(PathBuf::from), "{dir}");
-    }
-
-    #[test]
-    fn finds_the_way_back_in_every_hierarchy() {
-        check("/sys/fs/cgroup/memory/agent/c1", Some("/sys/fs/cgroup/memory/agent"));
-        check("/sys/fs/cgroup/cpu,cpuacct/c1", Some("/sys/fs/cgroup/cpu,cpuacct/a"));
-        check("/sys/fs/cgroup/systemd/c1", Some("/sys/fs/cgroup/systemd/init.scope"));
-        check("/sys/fs/cgroup/unified/c1", Some("/sys/fs/cgroup/unified/user.slice/x"));
-        check("/elsewhere/c1", None);
-    }
 }

@@ -4,6 +4,7 @@
 
 mod breakpoints;
 pub mod cache;
+mod cgroups;
 pub mod cow;
 pub mod image;
 pub mod jail;
@@ -23,3 +24,4 @@ pub use launch::{Criu, CriuError, Description, Version};
 pub use moves::QuickMoves;
 pub use namespaces::Shares;
 pub use session::{Answer, Event, Notification, Place, Refused, Session, SessionError, refusal};
+pub use sys::ChildMount;

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use crate::launch::own_cgroups;
+use crate::cgroups::own_cgroups;
 
 /// The pause between two moves.
 const PAUSE: Duration = Duration::from_millis(4);

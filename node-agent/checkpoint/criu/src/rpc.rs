@@ -221,3 +221,9 @@ impl Request {
         Self { notify_success: Some(go_on), ..Self::of(Kind::Notify) }
     }
 }
+
+/// Has CRIU check its features, for which it also probes the kernel. The conversation stays open.
+pub(crate) fn feature_check() -> Request {
+    let features = Features { mem_track: Some(true), lazy_pages: Some(true) };
+    Request { features: Some(features), keep_open: Some(true), ..Request::of(Kind::FeatureCheck) }
+}

@@ -175,7 +175,7 @@ pub struct Place {
     /// Descriptors that CRIU inherits, under the numbers that they have here.
     pub inherit: Vec<OwnedFd>,
     /// Mounts that only CRIU sees.
-    pub(crate) mounts: Vec<sys::ChildMount>,
+    pub mounts: Vec<sys::ChildMount>,
 }
 
 /// A running CRIU that waits for requests.
@@ -199,7 +199,7 @@ impl Place {
 /// The files `cgroup.procs` of the cgroups to visit, and of those that this process is in, by hierarchy.
 fn visit(dirs: &[PathBuf]) -> Result<CgroupVisit, SessionError> {
     let door = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
-    let back = super::launch::own_cgroups(dirs)
+    let back = crate::cgroups::own_cgroups(dirs)
         .map_err(|cause| SessionError::Place { path: PathBuf::from("/proc/self/cgroup"), cause })?;
     Ok(CgroupVisit {
         visit: dirs.iter().map(|dir| door(dir)).collect::<Result<_, _>>()?,

@@ -41,7 +41,7 @@ pub(crate) struct CgroupVisit {
 
 /// A mount that the child makes.
 #[derive(Debug)]
-pub(crate) struct ChildMount {
+pub struct ChildMount {
     /// The path to bind, or the name of a new file system.
     pub(crate) source: CString,
     /// The mount point.

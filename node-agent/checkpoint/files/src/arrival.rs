@@ -1,5 +1,6 @@
 //! One round at the target: performs its records, each of which is checked first.
 
+use crate::error::{ApplyError, disorder, failed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -10,10 +11,8 @@ use rustix::io::{Errno, pwrite};
 use crate::Summary;
 use crate::blocks::Blocks;
 use crate::make::{create, describe, make, reopen, set_times};
-use crate::record::{BLOCK_BYTES, Block, End, Entry, Hole, Kind, Record, Remove, checked};
+use crate::record::{BLOCK_BYTES, Block, End, Entry, Hole, Kind, Record, Remove, checked, path_of};
 use crate::root::{Root, parent};
-use crate::scan::path_of;
-use crate::target::{ApplyError, disorder};
 use crate::tree::Tree;
 
 /// `st_blocks` counts these (stat(2)).
@@ -294,8 +293,4 @@ fn check(entry: &Entry) -> Result<(), ApplyError> {
         return disorder("an owner that can't be");
     }
     Ok(())
-}
-
-pub(super) fn failed(what: &'static str, path: &[u8], cause: Errno) -> ApplyError {
-    ApplyError::Make { what, path: path_of(path), cause }
 }

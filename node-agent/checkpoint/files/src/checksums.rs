@@ -8,8 +8,9 @@ use std::os::unix::ffi::OsStrExt;
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
 
+use crate::record::path_of;
 use crate::root::{Root, joined, names};
-use crate::scan::{path_of, size};
+use crate::scan::size;
 use checkpoint_process::checksums::Checksums;
 
 /// The checksums of a tree that nobody writes to. Owners are left out: a checkpoint may be restored with other ids.

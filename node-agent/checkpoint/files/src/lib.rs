@@ -21,6 +21,7 @@ mod attributes;
 mod blocks;
 mod checksums;
 mod content;
+mod error;
 mod frame;
 #[cfg(test)]
 mod hostile;
@@ -37,10 +38,12 @@ mod tree;
 use std::time::Duration;
 
 pub use allowed::{Allowed, Purpose};
+pub use error::ApplyError;
+pub use error::SendError;
 pub use frame::FrameError;
 pub use record::{DecodeError, InvalidPath};
-pub use source::{SendError, Source, State};
-pub use target::{ApplyError, Target, sync};
+pub use source::{Source, State};
+pub use target::{Target, sync};
 
 /// What went in a round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

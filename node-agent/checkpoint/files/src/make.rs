@@ -10,10 +10,9 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::arrival::failed;
 use crate::attributes;
+use crate::error::{ApplyError, failed};
 use crate::record::{Entry, Kind};
-use crate::target::ApplyError;
 
 /// Makes a file, for its content.
 pub(super) fn create(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<OwnedFd, ApplyError> {

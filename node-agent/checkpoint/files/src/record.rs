@@ -228,6 +228,10 @@ pub(super) fn checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath> {
     Ok((Path::new(OsStr::from_bytes(directory)), OsStr::from_bytes(name)))
 }
 
+pub(crate) fn path_of(path: &[u8]) -> PathBuf {
+    PathBuf::from(OsStr::from_bytes(path))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

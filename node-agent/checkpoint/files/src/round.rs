@@ -13,12 +13,12 @@ use rustix::io::Errno;
 
 use crate::blocks::Blocks;
 use crate::content::{Content, ContentError, Ending};
+use crate::error::SendError;
 use crate::frame::FrameWriter;
 use crate::mapped::Mapped;
-use crate::record::{Entry, Kind, Record, Remove, checked};
+use crate::record::{Entry, Kind, Record, Remove, checked, path_of};
 use crate::root::{Root, parent};
-use crate::scan::{Stamp, changed, kind_of, path_of, read, size, unsigned};
-use crate::source::SendError;
+use crate::scan::{Stamp, changed, kind_of, read, size, unsigned};
 use crate::tree::{NodeId, Tree};
 use crate::{Reading, Summary, attributes};
 

@@ -1,18 +1,18 @@
 //! Looks at a tree without reading files, and finds what the target doesn't have.
 
+use crate::record::{Kind, checked, path_of};
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{AtFlags, FileType, Stat, statat};
 use rustix::io::Errno;
 
+use crate::error::SendError;
 use crate::mapped::Mapped;
-use crate::record::{Kind, checked};
 use crate::root::{Root, joined, names, parent};
-use crate::source::SendError;
 use crate::tree::{Load, NodeId, Tree};
 
 /// What a node looked like when it was sent.
@@ -243,10 +243,6 @@ pub(super) fn kind_of(found: FileType) -> Kind {
         FileType::Socket => Kind::Socket,
         FileType::Unknown => Kind::Unknown,
     }
-}
-
-pub(super) fn path_of(path: &[u8]) -> PathBuf {
-    PathBuf::from(OsStr::from_bytes(path))
 }
 
 pub(super) fn read(what: &'static str, path: &[u8], cause: Errno) -> SendError {

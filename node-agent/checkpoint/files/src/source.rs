@@ -16,84 +16,25 @@
 //! A frozen round is strict: what changes is an error then. After it nothing is taken to change any more, but by CRIU,
 //! which makes names for deleted files that are still open (`link_remap`) and doesn't hide that.
 
+use crate::error::SendError;
 use std::collections::HashMap;
 use std::io;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::time::{ClockId, clock_gettime};
-use rustix::io::Errno;
-use thiserror::Error;
 
-use crate::frame::{FrameError, FrameWriter};
+use crate::frame::FrameWriter;
 use crate::mapped::Mapped;
-use crate::record::{End, FORMAT, InvalidPath, Record, Start};
+use crate::record::{End, FORMAT, Record, Start};
 use crate::root::Root;
 use crate::round::Round;
 use crate::scan::{Plan, Scan, Stamp, Suspect};
-use crate::tree::{Load, NAMES_MAX, NodeId, PATHS_BYTES_MAX, Tree};
+use crate::tree::{Load, NodeId, Tree};
 use crate::{Pending, Reading, Summary};
 
 /// How long after its change a file's times can be relied on.
 const MARGIN_SECONDS: i64 = 1;
-
-/// A tree can't be sent.
-#[derive(Debug, Error)]
-pub enum SendError {
-    /// A file or directory can't be read.
-    #[error("{what} {path}")]
-    Read {
-        /// What was tried.
-        what: &'static str,
-        /// With what.
-        path: PathBuf,
-        /// Why it failed.
-        #[source]
-        cause: Errno,
-    },
-    /// A path can't be carried.
-    #[error(transparent)]
-    Path(#[from] InvalidPath),
-    /// Something is mounted in the tree.
-    #[error("{path} is on another file system")]
-    OtherFileSystem {
-        /// Where.
-        path: PathBuf,
-    },
-    /// A file has too many extended attributes, or too long ones.
-    #[error("{path} has more extended attributes than can be sent")]
-    Attributes {
-        /// Which.
-        path: PathBuf,
-    },
-    /// A container's tmpfs isn't where it was mounted.
-    #[error("no tmpfs is mounted at {path}")]
-    NotMounted {
-        /// Where, as the container sees it.
-        path: PathBuf,
-    },
-    /// Somebody writes to a tree that should hold still.
-    #[error("{path} changed while it was sent")]
-    Changed {
-        /// Which file.
-        path: PathBuf,
-    },
-    /// There are too many files, or their paths are too long.
-    #[error("more than {NAMES_MAX} files, or more than {} MiB of paths", PATHS_BYTES_MAX >> 20)]
-    TooMany,
-    /// It is not known which files are mapped.
-    #[error("find the files that are mapped")]
-    Mapped(#[source] io::Error),
-    /// The clock can't be read.
-    #[error("read the clock")]
-    Clock(#[source] nix::Error),
-    /// The stream failed.
-    #[error("send the tree")]
-    Send(#[from] FrameError),
-    /// An earlier round has failed: nobody knows what the target has.
-    #[error("an earlier round has failed")]
-    Spent,
-}
 
 /// Whether a container can write to a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,96 +4,20 @@
 //! what isn't there is made under a new name, what is there is described, and a name can mean something else only after
 //! it has been removed. What it has made it remembers (see [`Tree`]), and compares with the source after each round.
 
+use crate::error::{ApplyError, disorder};
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::syncfs;
-use rustix::io::Errno;
-use thiserror::Error;
 
 use crate::Summary;
 use crate::allowed::Allowed;
 use crate::arrival::Arrival;
-use crate::frame::{FrameError, FrameReader};
-use crate::record::{DecodeError, FORMAT, InvalidPath, Record, Start};
+use crate::frame::FrameReader;
+use crate::record::{FORMAT, Record, Start, path_of};
 use crate::root::{Root, names};
-use crate::scan::path_of;
-use crate::tree::{NAMES_MAX, PATHS_BYTES_MAX, Tree};
-
-/// A round could not be taken. What is there is of no use then; remove it.
-#[derive(Debug, Error)]
-pub enum ApplyError {
-    /// The stream failed or is damaged.
-    #[error("receive the tree")]
-    Receive(#[from] FrameError),
-    /// A record makes no sense.
-    #[error("understand a record")]
-    Decode(#[from] DecodeError),
-    /// The records make no sense.
-    #[error("the tree is not in order: {reason}")]
-    Disorder {
-        /// In which way.
-        reason: &'static str,
-    },
-    /// The stream has another format.
-    #[error("the tree has format {found}, this version reads {FORMAT}")]
-    Format {
-        /// What it has.
-        found: u32,
-    },
-    /// A round is missing or comes again.
-    #[error("round {found} comes, when it is time for round {expected}")]
-    Round {
-        /// Which comes.
-        found: u32,
-        /// Which should.
-        expected: u32,
-    },
-    /// What is here isn't what the source has.
-    #[error("the tree that was made differs from the source's")]
-    Diverged,
-    /// A path may not be used.
-    #[error(transparent)]
-    Path(#[from] InvalidPath),
-    /// The tree has an entry that it may not have.
-    #[error("this node refuses {path:?}: it {objection}")]
-    Forbidden {
-        /// The entry.
-        path: PathBuf,
-        /// What is wrong with the entry.
-        objection: String,
-    },
-    /// The directory isn't empty.
-    #[error("{path} is not empty")]
-    NotEmpty {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// There are too many files, or their paths are too long.
-    #[error("more than {NAMES_MAX} files, or more than {} MiB of paths", PATHS_BYTES_MAX >> 20)]
-    TooMany,
-    /// There is too much in them.
-    #[error("files of more than {most_bytes} bytes")]
-    TooMuch {
-        /// So much may be in them.
-        most_bytes: u64,
-    },
-    /// Something can't be made.
-    #[error("{what} {path}")]
-    Make {
-        /// What was tried.
-        what: &'static str,
-        /// With what.
-        path: PathBuf,
-        /// Why it failed.
-        #[source]
-        cause: Errno,
-    },
-    /// An earlier round has failed.
-    #[error("an earlier round has failed")]
-    Spent,
-}
+use crate::tree::Tree;
 
 /// A directory in which a source's tree is made.
 #[derive(Debug)]
@@ -199,8 +123,4 @@ impl Target {
 /// When the tree can't be opened, or the disk fails.
 pub fn sync(tree: &Path) -> io::Result<()> {
     Ok(syncfs(File::open(tree)?)?)
-}
-
-pub(super) fn disorder<T>(reason: &'static str) -> Result<T, ApplyError> {
-    Err(ApplyError::Disorder { reason })
 }

@@ -11,8 +11,7 @@ use serde::Deserialize;
 use super::source::Source;
 use super::{Candidate, ImportError, Staging, oci_digest};
 use crate::compression::Decompressed;
-use crate::digest::Digest;
-use crate::image::Blob;
+use crate::digest::{Blob, Digest};
 
 const CONTENTS: &str = "manifest.json";
 

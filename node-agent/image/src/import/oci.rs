@@ -6,8 +6,7 @@ use serde::Deserialize;
 
 use super::source::{Source, parse_document};
 use super::{Candidate, ImportError, Staging, docker};
-use crate::digest::Digest;
-use crate::image::Blob;
+use crate::digest::{Blob, Digest};
 
 /// Index in index in index: real layouts need two levels.
 const MAX_DEPTH: usize = 4;

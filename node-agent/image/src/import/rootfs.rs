@@ -7,8 +7,7 @@ use oci_spec::image::{Arch, ImageConfigurationBuilder, Os, RootFsBuilder};
 use super::{Candidate, ImportError, Staging, docker};
 use crate::compression::Decompressed;
 use crate::config::ImageConfig;
-use crate::digest::Digest;
-use crate::image::Blob;
+use crate::digest::{Blob, Digest};
 use crate::stream::{Hashing, Limited};
 
 /// Stages the layer, a configuration and a manifest.

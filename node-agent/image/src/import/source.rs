@@ -12,7 +12,8 @@ use serde::de::DeserializeOwned;
 
 use super::{ImportError, Staging};
 use crate::compression::Decompressed;
-use crate::image::{Blob, MAX_DOCUMENT_BYTES};
+use crate::digest::Blob;
+use crate::image::MAX_DOCUMENT_BYTES;
 use crate::stream::{Entry, each_entry, read_document};
 
 /// Layout archives hold a handful of files per layer; an archive with more entries is a root file system.

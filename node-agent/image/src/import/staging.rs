@@ -3,15 +3,14 @@
 //! Staged blobs live in a directory under `tmp/` that goes when the import ends, well or badly. [`Staging::commit`]
 //! moves the wanted ones among the store's blobs; until an image is named, garbage collection may take them again.
 
+use crate::digest::{Blob, Digest};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::digest::Digest;
 use crate::durable::{self, Lock};
-use crate::image::Blob;
 use crate::store::ImageStore;
 use crate::stream::{Hashing, Limited};
 

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 use std::net::Ipv4Addr;
 
-use super::{Published, Rules, Transport};
+use super::Rules;
 use crate::address::{HOST_END_PREFIX, Mac, host_end_name};
 use crate::bridge::BRIDGE;
-use crate::encryption::ENCRYPTING;
-use crate::flows::{MARK, MARK_MASK};
-use crate::node::NodeSpec;
+use crate::flows::{MARK, MARK_MASK, Published, Transport};
+use crate::node::{ENCRYPTING, NodeSpec};
 use crate::service::places;
 
 /// How many connections a task may have with the outside. By default the kernel remembers 262,144 in all.

@@ -3,14 +3,13 @@
 //! Parsing is separate from reading, so that the tests can have tables of layouts that their machine doesn't have.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Component, Path, PathBuf};
+use std::{fs, io};
 
 use thiserror::Error;
 
 use super::{Cgroup, Controller, Hierarchy, Version};
-use crate::bundle::InstanceId;
+use crate::id::InstanceId;
 
 /// The cgroup that the agent moves itself into on the v2 tree. There, a cgroup that hands controllers to its children
 /// can't hold processes.

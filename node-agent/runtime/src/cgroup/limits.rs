@@ -8,8 +8,7 @@ use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 use serde::{Deserialize, Serialize};
 
 use super::control::{read_existing, write_existing};
-use super::{Cgroup, CgroupError, Controller, Hierarchy, Version};
-use crate::spec::PIDS;
+use super::{Cgroup, CgroupError, Controller, Hierarchy, PIDS, Version};
 
 /// CPU quota period when the specification names none: the kernel's own default.
 const DEFAULT_PERIOD_US: u64 = 100_000;

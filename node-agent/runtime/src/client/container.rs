@@ -1,5 +1,6 @@
 //! One container, as its agent sees it. Each method is a request to the container's shim.
 
+use crate::protocol::{Refusal, Reply, Request, RequestError};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -7,16 +8,14 @@ use std::time::Duration;
 
 use container_checkpoint::SealedStore;
 use container_checkpoint::pager::supply::Line;
-use thiserror::Error;
 
-use crate::bundle::InstanceId;
+use crate::channel::Channel;
 use crate::exec::{Exec, ExecError, ExecRequest, Job};
-use crate::shim::channel::Channel;
-use crate::shim::protocol::{Refusal, Reply, Request};
-use crate::shim::state::{Hook, Phase, State};
+use crate::id::InstanceId;
+use crate::state::{Hook, Phase, State};
 
 use super::events::Events;
-use super::process::Process;
+use crate::pidfd::Process;
 
 /// How long a shim may take to answer. Its slowest work, to freeze a container, ends after 5 s.
 const SHIM_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,32 +35,6 @@ pub struct Attachment {
     pub output: OwnedFd,
     /// The master of the container's terminal, or the pipe to its standard input. Only the shim may read from it.
     pub input: Option<OwnedFd>,
-}
-
-/// Why a request to a shim failed.
-#[derive(Debug, Error)]
-pub enum RequestError {
-    /// The shim is gone: nobody listens at its socket.
-    #[error("connect to the shim of {instance}")]
-    Connect {
-        /// The container whose shim it is.
-        instance: InstanceId,
-        /// The error that caused it.
-        #[source]
-        cause: io::Error,
-    },
-    /// The shim couldn't be asked, or gave no proper answer. It may live.
-    #[error("talk to the shim of {instance}")]
-    Talk {
-        /// The container whose shim it is.
-        instance: InstanceId,
-        /// The error that caused it.
-        #[source]
-        cause: io::Error,
-    },
-    /// The shim answered no.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
 }
 
 impl Container {

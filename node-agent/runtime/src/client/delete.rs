@@ -1,19 +1,19 @@
 //! Removes a container and all that was made for it. Safe to repeat, from any state, after any crash.
 
-use std::fs;
+use crate::bundle::read_bundle;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use thiserror::Error;
 
-use super::{Runtime, SPEC_FILE};
-use crate::bundle::{Bundle, InstanceId};
+use super::Runtime;
 use crate::cgroup::CgroupError;
 use crate::client::Container;
-use crate::client::process::Process;
+use crate::id::InstanceId;
+use crate::pidfd::Process;
+use crate::protocol::Request;
 use crate::removal::remove_tree;
-use crate::shim::protocol::Request;
 
 /// How long a shim may take to end when it has nothing more to do.
 const SHIM_END_TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,11 +84,6 @@ impl Runtime {
 
 fn reap(shim: &Process) -> io::Result<()> {
     if shim.wait(SHIM_END_TIMEOUT)? { Ok(()) } else { Err(ErrorKind::TimedOut.into()) }
-}
-
-/// The instance's specification. `None` if it hasn't been written yet.
-pub(crate) fn read_bundle(instance_dir: &Path) -> Option<Bundle> {
-    serde_json::from_slice(&fs::read(instance_dir.join(SPEC_FILE)).ok()?).ok()
 }
 
 fn remove_dir(path: &Path) -> Result<(), DeleteError> {

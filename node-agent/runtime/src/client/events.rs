@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::shim::channel::Channel;
-use crate::shim::protocol::Event;
+use crate::channel::Channel;
+use crate::protocol::Event;
 
 /// What happens to a container, its present state first. The descriptor is readable when [`Events::next`] won't block,
 /// so an asynchronous caller can wait for it.

@@ -19,13 +19,13 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{ExecExit, ExecRequest, Job, Notice, Order};
-use crate::bundle::Bundle;
+use crate::bundle::{Bundle, read_bundle};
 use crate::cgroup::{CgroupError, Entry};
-use crate::client::{Process, read_bundle};
+use crate::channel::Channel;
+use crate::pidfd::Process;
 use crate::process::{Program, ProgramError};
-use crate::shim::channel::Channel;
-use crate::shim::exit_of;
-use crate::shim::protocol::Refusal;
+use crate::protocol::Refusal;
+use crate::state::exit_of;
 use crate::sys::{
     CloneOptions, Forked, clone3, close_all_but, default_signal_actions, exit_now, send_signal, take_stdin,
 };

@@ -19,7 +19,7 @@ use super::paths::{Kind, Links, open, open_or_make};
 use crate::bundle::{Bundle, SeedContent, SeedFile};
 use crate::mounts::{KernelFs, is_reserved};
 use crate::rootfs::{Rootfs, Step, What, attribute_flags, set_data, set_read_only};
-use crate::shim::state::{Backing, External};
+use crate::state::{Backing, External};
 use crate::sys::Depth;
 
 /// The file system couldn't be put together.

@@ -9,9 +9,10 @@ use nix::sys::prctl::{set_child_subreaper, set_dumpable};
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid};
 
 use super::Shim;
-use super::state::read_state;
 use crate::bundle::Role;
-use crate::client::{Container, Process};
+use crate::client::Container;
+use crate::pidfd::Process;
+use crate::state::read_state;
 use crate::sys::{CloneOptions, Forked, clone3, exit_now};
 
 /// The main container of a companion's task.

@@ -1,25 +1,24 @@
 //! Makes a container up to the gate: cgroup, mounts, namespaces, and an init that waits for the word to start.
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use oci_spec::runtime::Process;
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use thiserror::Error;
 
-use super::channel::Channel;
 use super::companion::Main;
 use super::output::ContainerEnds;
-use super::protocol::Refusal;
-use super::state::External;
 use crate::bundle::Bundle;
 use crate::cgroup::{CgroupError, Limits};
+use crate::channel::Channel;
 use crate::init::{Cue, Init, Report};
 use crate::namespaces::{NamespaceError, container_flags, map_ids, users_of};
+use crate::protocol::Refusal;
 use crate::rootfs::{self, RootfsError, Step, What};
+use crate::state::External;
 use crate::sys::{CloneOptions, Forked, clone3};
 use container_checkpoint::chain;
 

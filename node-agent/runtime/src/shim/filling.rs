@@ -11,15 +11,14 @@
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use container_checkpoint::SealedStore;
 use container_checkpoint::criu::{Answer, Refused};
 use container_checkpoint::pager::{Pager, Report};
 use container_checkpoint::pages::UnsealError;
+use container_checkpoint::{SealedStore, chain};
 
-use super::protocol::Event;
-use super::state::Phase;
 use super::{Shim, complain};
-use container_checkpoint::chain;
+use crate::protocol::Event;
+use crate::state::Phase;
 
 /// How far the container's memory has been restored.
 #[derive(Debug, Default)]

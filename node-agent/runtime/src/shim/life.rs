@@ -1,16 +1,16 @@
 //! The container's own events: its exit, and the freezing that lease and agent ask for.
 
+use crate::state::{Exit, Phase, exit_of, sync_state};
 use dray_linux::clock::unix_ms;
 use std::os::fd::AsFd;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use container_checkpoint::Shares;
-use rustix::process::{WaitId, WaitIdOptions, WaitIdStatus, waitid};
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 
-use super::protocol::Event;
-use super::state::{Exit, Phase, sync_state};
 use super::{Shim, complain};
 use crate::cgroup::CgroupError;
+use crate::protocol::Event;
 use crate::sys::set_link;
 
 /// How long after its end a container's exit may still be lost to a power failure.
@@ -171,14 +171,5 @@ impl Shim {
         self.state.paused = false;
         self.record();
         Ok(())
-    }
-}
-
-/// Exit code and signal, as a shell would say it.
-pub(crate) fn exit_of(status: &WaitIdStatus) -> (i32, Option<i32>) {
-    match (status.exit_status(), status.terminating_signal()) {
-        (Some(code), _) => (code, None),
-        (None, Some(signal)) => (128 + signal, Some(signal)),
-        (None, None) => (255, None),
     }
 }

@@ -3,13 +3,13 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::channel::Channel;
 use super::create::{CreateError, create, prepare_cgroup};
 use super::log::Log;
 use super::output::{ContainerEnds, Output, pipe_inode};
-use super::protocol::{Event, Refusal, Reply, Request};
-use super::state::{Phase, ProcessId};
 use super::{Shim, complain};
+use crate::channel::Channel;
+use crate::protocol::{Event, Refusal, Reply, Request};
+use crate::state::{Phase, ProcessId};
 use crate::sys::{send_signal, trim_heap};
 use container_checkpoint::chain;
 use dray_linux::clock::{boot_ms, unix_ms};

@@ -25,13 +25,13 @@ use thiserror::Error;
 
 use super::create::prepare_cgroup;
 use super::output::{ContainerEnds, Output};
-use super::protocol::{Event, Refusal, RestoreOrder};
 use super::requests::refused;
-use super::state::{Backing, External, Hook, Phase, ProcessId};
 use super::{Shim, complain};
-use crate::client::Process;
 use crate::namespaces::ensure_own_mounts;
+use crate::pidfd::Process;
+use crate::protocol::{Event, Refusal, RestoreOrder};
 use crate::rootfs::{self, Steps, What};
+use crate::state::{Backing, External, Hook, Phase, ProcessId};
 use crate::sys::trim_heap;
 use dray_linux::clock::unix_ms;
 
@@ -265,7 +265,7 @@ fn start_criu(
         mounts: externals.iter().filter_map(mount).collect(),
         shares: bundle.role.shares(),
         cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
-        grant: Some(crate::security::grant(bundle).map_err(refused)?),
+        grant: Some(crate::grant::grant(bundle).map_err(refused)?),
         log_level: order.log_level,
         connections: order.connections,
         verify: order.verify,

@@ -98,7 +98,7 @@ pub fn schedule_violations(spec: &WorkloadSpec) -> Vec<Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::Labels;
+    use crate::selector::Labels;
     use crate::validate::violations;
     use serde_json::{Value, json};
 

@@ -4,20 +4,20 @@
 //! or a new start of the node, fails it by the same entry; a migration is refused.
 
 use super::{tasks, workloads};
-use crate::checkpoints::{after_boot, chain, check, restorable, surplus};
+use crate::checkpoints::{after_boot, chain, restorable, surplus};
 use crate::outcome::Reply;
+use crate::place::checkpointing::check;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::assignment::{CheckpointNews, CheckpointReport};
 use dray_model::checkpoint::{CheckpointFigures, CheckpointFile, Origin, Subject};
 use dray_model::event::Level;
 use dray_model::ids::{CheckpointName, Epoch, NAME_MAX, NodeName, TaskId, WorkloadName};
-use dray_model::image;
 use dray_model::job::JobPolicy;
 use dray_model::migration::{Engine, Terms};
 use dray_model::node::Capabilities;
 use dray_model::spec::{MigrationMode, OnTimeout, Template, WorkloadKind, WorkloadSpec};
-use dray_model::{Checkpoint, CheckpointPhase, Desired, Node, Task};
+use dray_model::{Checkpoint, CheckpointPhase, Desired, Node, Task, image};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many failed ones are kept of each workload, so that people can read why; besides the last attempt of its policy at

@@ -3,8 +3,8 @@
 //! A pause never overlaps with a move or a checkpoint, which freeze and thaw the task themselves: whichever comes second is
 //! refused. A pause ends by itself with the run of the container ([`Task::keeps_pause_of`]).
 
-use crate::checkpoints::check_task;
 use crate::outcome::Reply;
+use crate::place::checkpointing::check_task;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::event::Level;

@@ -1,11 +1,11 @@
 //! Whether a running task can move, and where to.
 
 use super::terms::terms;
+use super::waiting::reason;
 use super::{Carried, Constraints, Needs, Ranking, Room, When};
 use crate::checkpoints::taking;
 use crate::refusal::{Obstacle, Refusal};
 use crate::state::State;
-use crate::waiting::reason;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::migration::Terms;
 use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, WorkloadKind};

@@ -1,8 +1,9 @@
 //! Checkpoints that take too long, those that policies ask for, and those that are too many.
 
 use super::Plan;
-use crate::checkpoints::{chain, check, is_at_hand, surplus};
+use crate::checkpoints::{chain, is_at_hand, surplus};
 use crate::command::Op;
+use crate::place::checkpointing::check;
 use crate::state::State;
 use dray_model::checkpoint::{CHAIN_MAX, Origin};
 use dray_model::ids::{CheckpointName, NodeName, TaskId};

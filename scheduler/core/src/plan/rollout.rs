@@ -13,8 +13,8 @@
 //! that runs counts as steady, and no update fails.
 
 use super::Plan;
-use super::placement::why_waits;
 use crate::command::Op;
+use crate::place::waiting::why_waits;
 use crate::spares::Spares;
 use crate::state::State;
 use dray_model::task::Observed;

@@ -48,7 +48,7 @@ impl Founding {
     /// Follows from the members, so two concurrent bootstraps found the same cluster.
     pub fn cluster(&self) -> ClusterId {
         let numbers = self.0.iter().flat_map(|(id, nonce)| [id, nonce]);
-        ClusterId(codec::digest(&numbers.flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>()))
+        ClusterId(crate::hash::digest(&numbers.flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>()))
     }
 }
 

@@ -5,7 +5,7 @@
 //! object.
 
 use super::Tables;
-use crate::codec::digest;
+use crate::hash::digest;
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::image::Image;
 use dray_model::{Checkpoint, CheckpointPhase, Liveness, Node};

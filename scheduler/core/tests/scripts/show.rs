@@ -7,8 +7,8 @@ use dray_model::job::Run;
 use dray_model::migration::{Engine, Freeze};
 use dray_model::update::Revision;
 use dray_model::{Checkpoint, MemoryBytes, Migration, Task, Volume, Workload};
+use scheduler_core::place::waiting::reason;
 use scheduler_core::plan::Step;
-use scheduler_core::waiting::reason;
 use scheduler_core::{Blocked, Op, Refusal, Reply, State};
 
 pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! What is done in one move: all of it follows from a seed.
 
-use crate::faults::Point;
+use crate::cluster::faults::Point;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use std::fmt;

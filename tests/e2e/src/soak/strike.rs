@@ -2,8 +2,8 @@
 
 use super::plan::{Fault, Moment, Step};
 use crate::cluster::Cluster;
-use crate::disks::Full;
-use crate::faults::{Action, Cut, Failpoint};
+use crate::cluster::disks::Full;
+use crate::cluster::faults::{Action, Cut, Failpoint};
 use crate::link::Shaped;
 use crate::process::{self, Stopped};
 use crate::wait;

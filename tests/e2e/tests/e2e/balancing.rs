@@ -1,8 +1,8 @@
 //! The balancer on real containers, on nodes whose CPU and memory are really limited.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, Size, with, with_limits};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Migration;
 use dray_e2e::wait;

@@ -1,8 +1,8 @@
 //! Neither tasks nor images take all of a node.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::disks::{Full, THICK_VOLUMES};
 use dray_e2e::cluster::{Cluster, Size, with, with_disks};
-use dray_e2e::disks::{Full, THICK_VOLUMES};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::time::Duration;

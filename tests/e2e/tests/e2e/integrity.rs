@@ -3,8 +3,8 @@
 //! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides how many migrations each makes.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
 use serde_json::json;

@@ -1,8 +1,8 @@
 //! Block I/O limits of volumes.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::wait;
 use rustix::fs::{major, minor};
 use std::os::unix::fs::MetadataExt;

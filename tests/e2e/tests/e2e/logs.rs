@@ -2,8 +2,8 @@
 
 use crate::THREE;
 use anyhow::{Context, Result, anyhow, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::manifest::{COUNT, shell};
 use dray_e2e::wait;
 use std::io::{BufRead, BufReader};

@@ -5,9 +5,9 @@
 use crate::{QUORUM, THREE};
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::Counting;
+use dray_e2e::cluster::faults::{Action, Cut, Point};
 use dray_e2e::cluster::{Cluster, with};
 use dray_e2e::criu_log::gaps;
-use dray_e2e::faults::{Action, Cut, Point};
 use dray_e2e::manifest::{COUNT, redis, redis_example, shell};
 use dray_e2e::view::{Migration, Task};
 use dray_e2e::wait;

@@ -1,8 +1,8 @@
 //! Programs that are hard to move (`obstacles.py`) move unharmed, or are refused by name before they stand still.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::wait;
 use serde_json::json;
 use std::io::Read;

@@ -1,8 +1,8 @@
 //! What commands tell an operator: the truth, when their work is done, and who did what.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::manifest::{COUNT, shell};
 use dray_e2e::wait;
 use std::io::{BufRead, BufReader};

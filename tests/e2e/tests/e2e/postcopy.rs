@@ -4,8 +4,8 @@
 use crate::THREE;
 use crate::precopy::{Scene, Side, expect};
 use anyhow::{Result, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::link::Shaped;
 use dray_e2e::view::Migration;
 use dray_e2e::wait;

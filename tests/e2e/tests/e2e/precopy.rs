@@ -4,8 +4,8 @@
 use crate::{QUORUM, THREE};
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::Counting;
+use dray_e2e::cluster::faults::{Action, Cut, Point};
 use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::faults::{Action, Cut, Point};
 use dray_e2e::load::Load;
 use dray_e2e::manifest::load;
 use dray_e2e::view::{Migration, Task};

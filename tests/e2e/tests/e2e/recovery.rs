@@ -2,11 +2,10 @@
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::disks::Full;
 use dray_e2e::cluster::{Cluster, with, with_disks};
-use dray_e2e::disks::Full;
 use dray_e2e::manifest::{COUNT, redis, shell};
-use dray_e2e::process;
-use dray_e2e::wait;
+use dray_e2e::{process, wait};
 use std::time::{Duration, Instant};
 
 /// A lost node's tasks run elsewhere after the node's timeout and its lease.

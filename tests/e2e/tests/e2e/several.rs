@@ -1,8 +1,8 @@
 //! Tasks with several containers: what they share, how they end, and that they move as one.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::wait;
 use serde_json::{Value, json};
 use std::time::Duration;

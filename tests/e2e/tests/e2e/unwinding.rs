@@ -4,9 +4,9 @@
 use crate::THREE;
 use crate::migration::{Scene, expect};
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::disks::Full;
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, with};
-use dray_e2e::disks::Full;
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::manifest::redis;
 use dray_e2e::process::{self, Stopped};
 use dray_e2e::view::Migration;

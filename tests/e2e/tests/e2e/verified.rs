@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::Row;
+use dray_e2e::cluster::faults::{Action, Point};
 use dray_e2e::cluster::{Cluster, Size, with};
-use dray_e2e::faults::{Action, Point};
 use dray_e2e::{manifest, wait};
 use std::fs;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The volumes of a task are one consistency group, in replicas, backups and drains. A replica is complete, or says that it isn't.
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::disks::Full;
 use dray_e2e::cluster::{Cluster, Size, with, with_disks};
-use dray_e2e::disks::Full;
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::process::{Command, Stdio};

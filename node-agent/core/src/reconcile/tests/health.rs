@@ -1,7 +1,8 @@
 //! What follows for a container from what its probes say.
 
 use super::*;
-use crate::health::{Standing, examined};
+use crate::health::Standing;
+use crate::observed::examined;
 use dray_model::spec::{RestartMode, RestartPolicy};
 use dray_model::{Desired, TaskPhase};
 

@@ -1,7 +1,7 @@
 //! What follows for a container when a user pauses its task.
 
 use super::*;
-use crate::health::examined;
+use crate::observed::examined;
 
 fn wanted(paused: bool) -> Assignment {
     assignment(&[TaskAssignment { paused, ..task(1, Desired::Run) }], &[])

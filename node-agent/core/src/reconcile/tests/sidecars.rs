@@ -1,7 +1,7 @@
 //! Sidecars restart while their task keeps running.
 
 use super::*;
-use crate::health::examined;
+use crate::observed::examined;
 use crate::several::SidecarNeed;
 
 /// A node whose running task has a sidecar with this need.

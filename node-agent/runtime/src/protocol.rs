@@ -4,14 +4,17 @@
 //! A connection carries one request and its reply. After [`Request::Subscribe`] the shim sends [`Event`]s instead,
 //! until either side closes the connection.
 
+use crate::id::InstanceId;
+use std::io;
 use std::path::PathBuf;
+use thiserror::Error;
 
 use container_checkpoint::dump::LogLevel;
 use container_checkpoint::restore::Connections;
 use container_checkpoint::verify::Verify;
 use serde::{Deserialize, Serialize};
 
-use super::state::{Exit, Hook, State};
+use crate::state::{Exit, Hook, State};
 
 /// The socket's file name inside of the instance's run directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
@@ -180,4 +183,30 @@ pub enum Event {
         /// The reason, with the last errors in CRIU's log.
         message: String,
     },
+}
+
+/// Why a request to a shim failed.
+#[derive(Debug, Error)]
+pub enum RequestError {
+    /// The shim is gone: nobody listens at its socket.
+    #[error("connect to the shim of {instance}")]
+    Connect {
+        /// The container whose shim it is.
+        instance: InstanceId,
+        /// The error that caused it.
+        #[source]
+        cause: io::Error,
+    },
+    /// The shim couldn't be asked, or gave no proper answer. It may live.
+    #[error("talk to the shim of {instance}")]
+    Talk {
+        /// The container whose shim it is.
+        instance: InstanceId,
+        /// The error that caused it.
+        #[source]
+        cause: io::Error,
+    },
+    /// The shim answered no.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
 }

@@ -20,7 +20,7 @@ use rustix::fs::{CWD, Mode, OFlags};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::protocol::{MESSAGE_BYTES_MAX, SOCKET_FILE};
+use crate::protocol::{MESSAGE_BYTES_MAX, SOCKET_FILE};
 
 /// The kernel sends no more descriptors along with a message (`SCM_MAX_FD`).
 const FDS_MAX: usize = 253;

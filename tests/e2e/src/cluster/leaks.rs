@@ -1,6 +1,6 @@
 //! The machine before and after a cluster: nothing may be left.
 
-use crate::audit::names_in;
+use super::audit::names_in;
 use crate::cluster::{Cluster, home};
 use crate::process::{self, Process};
 use anyhow::{Result, ensure};

@@ -1,6 +1,6 @@
 //! Machines that lose their power during a migration, or all go down in good order: what runs afterwards, and where.
 
-use crate::cluster::{Cluster, PATIENT, SOON};
+use crate::cluster::{Cluster, PATIENT, SOON, SWITCHES};
 use crate::counter::Counter;
 use crate::guest::Guest;
 use crate::machine::{BOOT, Kernel};
@@ -9,8 +9,6 @@ use anyhow::{Context, Result, ensure};
 use dray_e2e::view::{Migration, Task};
 use dray_e2e::wait;
 
-/// Where each agent looks for the places at which it shall stop. Gone with the power.
-pub(crate) const SWITCHES: &str = "/run/failpoints";
 /// The machine that loses its power. `Cluster::ctl` and the client are on machine 1.
 const VICTIM: &str = "machine-3";
 /// The second of two replicas.

@@ -10,7 +10,7 @@ use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
 };
 
-use crate::shim::state::ProcessId;
+use crate::state::ProcessId;
 
 /// A process held by a pidfd. The descriptor is readable once the process has ended.
 #[derive(Debug)]

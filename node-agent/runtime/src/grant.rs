@@ -6,10 +6,10 @@ use container_checkpoint::guard::{Grant, KernelMount};
 use oci_spec::runtime::{PosixRlimit, PosixRlimitType};
 use thiserror::Error;
 
-use super::{SeccompError, SeccompFilters};
 use crate::bundle::Bundle;
 use crate::mounts::{MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::process::capability_set;
+use crate::security::{SeccompError, SeccompFilters};
 
 /// The bundle asks for something that no container can get.
 #[derive(Debug, Error)]

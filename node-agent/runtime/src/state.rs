@@ -11,6 +11,7 @@
 //!                                           '-------> Exited (with an error)
 //! ```
 
+use rustix::process::WaitIdStatus;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::bundle::InstanceId;
+use crate::id::InstanceId;
 use dray_linux::file::replace_file;
 
 /// The name of the file with a container's record.
@@ -231,4 +232,13 @@ pub(crate) fn sync_state(dir: &Path) -> Result<(), StateError> {
         File::open(dir)?.sync_all()
     };
     sync().map_err(|cause| StateError::Write { path: path.clone(), cause })
+}
+
+/// Exit code and signal, as a shell would say it.
+pub(crate) fn exit_of(status: &WaitIdStatus) -> (i32, Option<i32>) {
+    match (status.exit_status(), status.terminating_signal()) {
+        (Some(code), _) => (code, None),
+        (None, Some(signal)) => (128 + signal, Some(signal)),
+        (None, None) => (255, None),
+    }
 }

@@ -1,0 +1,44 @@
+//! Finds the binaries that a local cluster runs.
+use crate::layout::Role;
+use anyhow::{Context, Result, ensure};
+use std::path::{Path, PathBuf};
+
+/// The programs of schedulers and agents.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Programs {
+    /// The path of `dray-scheduler`.
+    pub scheduler: PathBuf,
+    /// The path of `dray-node-agent`.
+    pub agent: PathBuf,
+    /// The path of `clusterctl`.
+    pub clusterctl: PathBuf,
+    /// The path of `dray-hollow`. The file may be missing; only hollow nodes need it.
+    pub hollow: PathBuf,
+}
+
+impl Programs {
+    /// The programs in the same directory as the running one.
+    pub fn beside_this_one() -> Result<Self> {
+        let this = std::env::current_exe().context("find the running program")?;
+        let dir = this.parent().context("the running program is in no directory")?;
+        let find = |name: &str| {
+            let program = dir.join(name);
+            ensure!(
+                program.exists(),
+                "{} is missing: build it, or install it beside clusterctl",
+                program.display()
+            );
+            Ok(program)
+        };
+        let (scheduler, agent) = (find("dray-scheduler")?, find("dray-node-agent")?);
+        Ok(Self { scheduler, agent, hollow: dir.join("dray-hollow"), clusterctl: this.clone() })
+    }
+
+    pub(crate) fn of(&self, role: Role) -> Option<&Path> {
+        match role {
+            Role::Scheduler => Some(&self.scheduler),
+            Role::Node => Some(&self.agent),
+            Role::Client => Some(&self.hollow),
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Decides whether a checkpoint of a task can be taken.
+use crate::checkpoints::{chain, restorable, taking};
+use crate::place::checkpoint_terms;
+use crate::place::waiting::reason;
+use crate::refusal::{Obstacle, Refusal};
+use crate::state::State;
+use dray_model::checkpoint::CHAIN_MAX;
+use dray_model::ids::{CheckpointName, NodeName, TaskId};
+use dray_model::migration::Terms;
+use dray_model::node::Capabilities;
+use dray_model::{Desired, Liveness, Task, TaskPhase};
+
+/// A checkpoint that can begin now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Begin {
+    /// Where the task runs.
+    pub(crate) node: NodeName,
+    /// How it is done.
+    pub(crate) terms: Terms,
+}
+
+/// Whether a checkpoint of a task can be taken now, on top of another one or by itself.
+///
+/// # Errors
+/// The first thing that is in the way.
+pub(crate) fn check(state: &State, id: &TaskId, base: Option<&CheckpointName>) -> Result<Begin, Refusal> {
+    let unknown = || Refusal::UnknownTask { task: id.clone() };
+    let task = state.task(id).ok_or_else(unknown)?;
+    let workload = state.workload(&id.workload).ok_or_else(unknown)?;
+    let node = check_task(state, task)?;
+    let capabilities = check_node(state, id, node)?;
+    if let Some(base) = base {
+        check_base(state, id, base)?;
+    }
+    let terms = checkpoint_terms(&workload.spec.migration, capabilities);
+    Ok(Begin { node: node.clone(), terms })
+}
+
+/// Whether the task can be looked at: it runs, and nothing else is about to happen to it.
+pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeName, Refusal> {
+    let id = || task.id.clone();
+    let Some(node) = &task.node else {
+        return Err(Refusal::NotPlaced { task: id(), why: reason(state, task) });
+    };
+    if task.desired == Desired::Stop {
+        return Err(Refusal::Stopping { task: id() });
+    }
+    if task.paused {
+        return Err(Refusal::Paused { task: id() });
+    }
+    if let Some(migration) = task.migration.or_else(|| lent(state, &task.id)) {
+        return Err(Refusal::AlreadyMoving { task: id(), migration });
+    }
+    if let Some(taking) = taking(state, &task.id) {
+        return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
+    }
+    if task.observed.phase != TaskPhase::Running && state.is_ready(node) {
+        return Err(Refusal::NothingToCheckpoint { task: id(), phase: task.observed.phase });
+    }
+    Ok(node)
+}
+
+/// The migration by which some of a task's memory is still on another node.
+fn lent(state: &State, task: &TaskId) -> Option<dray_model::MigrationId> {
+    state.migrations().values().find(|m| m.task == *task && m.lends()).map(|m| m.id)
+}
+
+fn check_node<'a>(state: &'a State, task: &TaskId, name: &NodeName) -> Result<&'a Capabilities, Refusal> {
+    let node = state.node(name).ok_or_else(|| Refusal::UnknownNode { node: name.clone() })?;
+    let obstacle = match node.liveness {
+        Liveness::Lost => Obstacle::Lost,
+        Liveness::Ready if node.about.capabilities.criu.is_empty() => Obstacle::NoCriu,
+        Liveness::Ready => return Ok(&node.about.capabilities),
+    };
+    Err(Refusal::CannotCheckpoint { task: task.clone(), node: name.clone(), obstacle })
+}
+
+fn check_base(state: &State, task: &TaskId, name: &CheckpointName) -> Result<(), Refusal> {
+    let base = restorable(state, name)?;
+    if base.subject.task != *task {
+        let of = base.subject.task.clone();
+        return Err(Refusal::ForeignBase { base: name.clone(), of, task: task.clone() });
+    }
+    if chain(state, base).count() >= CHAIN_MAX {
+        return Err(Refusal::LongChain { base: name.clone() });
+    }
+    Ok(())
+}
